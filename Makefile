@@ -261,7 +261,7 @@ version:
 
 fmt:
 	cargo fmt --all
-	bash agent/page/check fmt
+	bash crates/api/page/check fmt
 
 lint:
 	cargo fmt --all --check
@@ -275,7 +275,7 @@ scripts:
 	@bash tests/setup.sh scripts
 	shellcheck --severity=warning $$(git ls-files | xargs grep -lE '^#!.*[ /](ba)?sh$$')
 	bash tests/pypi zizmor==1.32.0 zizmor --offline --quiet .github/workflows
-	bash agent/page/check
+	bash crates/api/page/check
 
 # Not part of `verify`: a newly published advisory can fail it without any change to the code.
 advisories:

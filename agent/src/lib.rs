@@ -1,14 +1,30 @@
-//! The weft agent: the daemon, its HTTP API, and the command line.
+//! The weft daemon: its startup, the wiring of its features, its HTTP listeners and its status.
+//!
+//! The features are crates of their own. `wiring.rs` gives each the handles that it needs.
+//!
+//! ```text
+//! ledger, mesh ──► overlay ──► routes ─┐
+//!                                      ├──► intent ──► data plane
+//! HTTP API ──────► pods ─────► leases ─┘
+//! ```
 
-pub mod api;
-pub mod cli;
-pub(crate) mod conditions;
-pub mod daemon;
-pub mod diagnose;
-pub mod flows;
-pub mod kubernetes;
-pub mod nodes;
-pub mod pods;
-pub mod status;
-mod takeover;
-pub mod ui;
+mod autodetect;
+mod cleanup;
+mod cluster_admin;
+mod components;
+mod condition_log;
+mod grow;
+mod host_checks;
+mod http;
+mod listeners;
+mod readiness;
+mod restart;
+mod standby;
+mod start;
+mod starting_backend;
+mod status;
+mod tcp;
+mod wiring;
+
+pub use cleanup::cleanup;
+pub use start::run;

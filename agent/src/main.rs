@@ -3,14 +3,13 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use weft_agent::cli::{self, Hooks};
-use weft_agent::daemon;
+use weft_cli::Hooks;
 
 fn main() -> ExitCode {
     // Read here rather than in the library, which would otherwise be recompiled for every commit.
     let commit = option_env!("WEFT_COMMIT").filter(|commit| !commit.is_empty());
-    let hooks = Hooks { daemon: daemon::run, cleanup: daemon::cleanup, lab, commit };
-    cli::run(std::env::args_os(), hooks)
+    let hooks = Hooks { daemon: weft_agent::run, cleanup: weft_agent::cleanup, lab, commit };
+    weft_cli::run(std::env::args_os(), hooks)
 }
 
 #[cfg(feature = "lab")]

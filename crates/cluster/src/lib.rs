@@ -4,3 +4,5 @@
 pub mod consensus;
 pub mod identity;
 pub mod leases;
+pub mod ledger_client;
+pub mod state_dir;

@@ -220,6 +220,17 @@ pub struct Kubernetes {
     pub namespace: String,
 }
 
+impl Kubernetes {
+    /// Returns the address of the API server's Service as passed by the kubelet, even if the agent
+    /// is configured to use another address.
+    pub fn service_address(&self) -> Option<SocketAddr> {
+        /// Any other port means that the server was configured manually.
+        const SERVICE_PORT: u16 = 443;
+        let host = self.service_host.as_deref().filter(|_| self.service_port == SERVICE_PORT)?;
+        Some(SocketAddr::new(host.parse().ok()?, SERVICE_PORT))
+    }
+}
+
 // Not derived, so that `{:?}` cannot leak the cluster key into a log.
 impl std::fmt::Debug for Config {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -85,14 +85,25 @@ pub(super) fn parse_targets(text: &str) -> Parsed<Targets> {
 /// Maps the target names that directives use for weft's components to the module path prefixes that
 /// they log under.
 const TARGET_ALIASES: &[(&str, &str)] = &[
+    ("weft_agent::api", "weft_api"),
+    ("weft_agent::cli", "weft_cli"),
+    ("weft_agent::conditions", "weft_health"),
     ("weft_agent::config", "weft_config"),
     ("weft_agent::consensus", "weft_cluster::consensus"),
+    ("weft_agent::daemon", "weft_agent"),
     ("weft_agent::dataplane", "weft_dataplane"),
+    ("weft_agent::diagnose", "weft_diagnose"),
+    ("weft_agent::flows", "weft_diagnose::flows"),
     ("weft_agent::nodes::encryption", "weft_dataplane::wireguard"),
+    ("weft_agent::nodes", "weft_overlay"),
     ("weft_agent::ipam_service", "weft_cluster::leases"),
     ("weft_agent::kube", "weft_kube"),
+    ("weft_agent::kubernetes", "weft_controller"),
     ("weft_agent::mesh", "weft_mesh"),
+    ("weft_agent::pods", "weft_pods"),
     ("weft_agent::policy", "weft_policy"),
+    ("weft_agent::takeover", "weft_takeover"),
+    ("weft_agent::ui", "weft_diagnose::ui"),
 ];
 
 /// Translates a directive's target to a module path. `weft_agent` matches all of weft.
@@ -126,6 +137,10 @@ mod tests {
             assert!(enables(target, L::DEBUG) && !enables(target, L::TRACE), "{target}");
         }
         assert!(enables("weft_cluster::leases::journal", L::TRACE) && !enables("hyper", L::INFO));
+        let all = parse_targets("weft_agent::nodes=debug,weft_agent::kubernetes=trace").unwrap();
+        assert!(all.would_enable("weft_overlay::detour", &L::DEBUG.into_level().unwrap()));
+        assert!(all.would_enable("weft_controller::round", &L::TRACE.into_level().unwrap()));
+        assert!(!all.would_enable("weft_kube", &L::ERROR.into_level().unwrap()));
         // Same behavior as other programs that read `RUST_LOG`.
         assert_eq!(parse_targets(",").unwrap().default_level(), Some(L::ERROR));
         assert_eq!(parse_targets("hyper=warn").unwrap().default_level(), None);

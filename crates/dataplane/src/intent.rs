@@ -32,6 +32,19 @@ pub struct Intent {
     pub defer_removals: bool,
 }
 
+/// The part of an [`Intent`] that follows from the ledger and from the addresses of other nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Routes {
+    /// The pod CIDRs.
+    pub ranges: Vec<IpNet>,
+    /// This node's own blocks.
+    pub blocks: Vec<IpNet>,
+    /// The peers whose address is known, and their blocks.
+    pub peers: Arc<BTreeMap<NodeId, PeerIntent>>,
+    /// Whether a block owner is missing from `peers`, because its address is not known yet.
+    pub has_unknown_peers: bool,
+}
+
 /// Another node, and the blocks of pod addresses that are routed to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIntent {

@@ -5,6 +5,7 @@
 pub mod active_since;
 pub mod aligned_timer;
 pub mod collections;
+pub mod demand;
 pub mod disk;
 pub mod files;
 pub mod fs;
@@ -14,6 +15,7 @@ pub mod lookup;
 pub mod machine;
 pub mod merge_join;
 pub mod panics;
+pub mod pending_tasks;
 pub mod rate_limit;
 pub mod text;
 

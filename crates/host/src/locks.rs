@@ -17,15 +17,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Lock order (the lock on the left is taken first):
 ///
 /// ```text
-/// App::routes ─► leases ─► Donations::transfers
-///             │         └► inbox of `policy`
-///             └► inbox of `dataplane`
-/// App::conditions ─► App::said
+/// IntentPublisher::state ─► leases ─► Donations::transfers
+///                        │         └► inbox of `policy`
+///                        └► inbox of `dataplane`
+/// Conditions::raised ─► Conditions::log_dedup
 /// consensus: Core::start_lock ─► Replica::tail     Core::head_hook ─► mesh: head, cluster
 /// mesh: view_inputs ─► records, pool, liveness (one at a time);  keys ─► cluster, ranges
 /// policy feed: write_lock ─► state ─► inbox of `policy`
 /// files: write_lock ─► value
-/// kubernetes: Wired::departed ─► cache
+/// controller: KubeContext::departures ─► cache
 /// ```
 ///
 /// Poisoning is ignored. It only means that some thread panicked: no critical section can fail

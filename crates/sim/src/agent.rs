@@ -21,12 +21,7 @@ use super::world::World;
 use crate::mesh::net::SimNet;
 use crate::mesh::{SimMesh, SimMeshConfig};
 use futures_util::future::BoxFuture;
-use weft_agent::daemon::ConsensusLedgerClient;
-use weft_agent::daemon::start::DEAD_VOTER_TIMEOUT;
-use weft_agent::nodes::own_address::ACQUIRE_TIMEOUT;
-use weft_agent::nodes::peers::PeerCache;
-use weft_agent::nodes::publish_record::run;
-use weft_agent::pods::sweep::{LEASE_GRACE_PERIOD, reclaim_addresses};
+use weft_cluster::consensus::DEAD_VOTER_TIMEOUT;
 use weft_cluster::consensus::{self, Consensus, ConsensusConfig, ConsensusHandle};
 use weft_cluster::identity::duplicate::{self, IdentityGuard, IdentitySource};
 use weft_cluster::identity::session;
@@ -34,9 +29,14 @@ use weft_cluster::leases::journal::Journal;
 use weft_cluster::leases::pending_transfers::PendingTransfers;
 use weft_cluster::leases::transfers::Donations;
 use weft_cluster::leases::{IpamService, LeaseMetadata, LedgerClient, Supplier, http_key};
+use weft_cluster::ledger_client::ConsensusLedgerClient;
 use weft_host::disk::Disk as _;
 use weft_host::fs;
 use weft_mesh::net::{PeerNet, Service};
+use weft_overlay::peers::PeerCache;
+use weft_overlay::publish_record::run;
+use weft_pods::own_address::ACQUIRE_TIMEOUT;
+use weft_pods::sweep::{LEASE_GRACE_PERIOD, reclaim_addresses};
 
 /// A running agent.
 pub(crate) struct Agent {

@@ -10,8 +10,8 @@ use weft_proto::id::NodeId;
 
 use super::agent::Agent;
 use super::world::World;
-use weft_agent::daemon::PEER_GRACE_PERIOD;
 use weft_cluster::consensus::RECOVERY_JUMP;
+use weft_health::PEER_GRACE_PERIOD;
 use weft_kube::departed::Member;
 use weft_kube::recovery::{
     QuorumAssessment, RecoveryCandidate, RecoveryRecord, RecoveryStep, Survivor, SurvivorView,

@@ -11,17 +11,17 @@ use weft_proto::names::VXLAN;
 
 use super::agent::Agent;
 use super::world::World;
-use weft_agent::daemon::follow::{
-    MIN_SAVE_INTERVAL, SETTLING_PUBLISH_INTERVAL, VIEW_BATCH_INTERVAL,
-};
-use weft_agent::daemon::{MAX_SETTLING_PERIOD, intent};
-use weft_agent::nodes::peers::{PeerCache, departed};
 use weft_dataplane::desired::{NodeFacts, desired, desired_pods};
 use weft_dataplane::intent::Intent;
 use weft_dataplane::model::{Observed, Target, Via};
 use weft_dataplane::plan::plan;
+use weft_health::MAX_SETTLING_PERIOD;
 use weft_host::machine;
 use weft_mesh::net::PeerNet;
+use weft_overlay::peers::{MIN_SAVE_INTERVAL, PeerCache, departed};
+use weft_overlay::routes::{self, writer::VIEW_BATCH_INTERVAL};
+use weft_pods::intent::intent;
+use weft_pods::publisher::SETTLING_PUBLISH_INTERVAL;
 
 /// Keeps a machine's kernel model in sync with its agent.
 pub(crate) struct KernelSync {
@@ -54,7 +54,7 @@ impl KernelSync {
     }
 
     /// Applies changes of the ledger, the membership and the leases to the kernel model, like the
-    /// agent's `daemon::follow::run`.
+    /// agent's route writer and intent publisher.
     pub(crate) async fn follow(mut self) {
         let agent = Arc::clone(&self.agent);
         let mut ledgers = agent.consensus.subscribe();
@@ -129,12 +129,12 @@ impl KernelSync {
 
     fn publish(&mut self, ledger: &Ledger) {
         let (agent, peer_cache) = (&self.agent, &self.peer_cache);
-        let (peers, unknown) = intent::peers(ledger, peer_cache, agent.me, &[]);
-        let settling = !unknown.is_empty() && agent.started.elapsed() < MAX_SETTLING_PERIOD;
+        let (peers, unknown) = routes::peers(ledger, peer_cache, agent.me, &[]);
+        let routes = routes::for_dataplane(ledger, agent.me, peers.into(), !unknown.is_empty());
         let own = agent.own_addresses();
-        let intent = agent.ipam.with_leases(|leases| {
-            intent::intent(ledger, agent.me, peers, own, leases.values(), settling)
-        });
+        let intent = agent
+            .ipam
+            .with_leases(|leases| intent(&routes, own, leases.values(), agent.started.elapsed()));
         let now = (intent, agent.mesh.ip());
         // Nothing else changes this kernel, so applying one plan is enough.
         if self.applied.as_ref() == Some(&now) {

@@ -8,8 +8,8 @@ use weft_proto::id::{ClusterId, NodeId, RaftId};
 
 use super::agent::Agent;
 use super::world::World;
-use weft_agent::daemon::PEER_GRACE_PERIOD;
 use weft_cluster::consensus::{RECOVERY_JUMP, RecoverError};
+use weft_health::PEER_GRACE_PERIOD;
 
 /// Returns true if a machine may lose its state: every voter set that is or may soon be in effect
 /// keeps a majority with intact state.

@@ -22,9 +22,9 @@ use super::network::Network;
 use super::pods::Pod;
 use super::schedule::Schedule;
 use super::trace::Trace;
-use weft_agent::daemon::restart::MIN_RUN_DURATION;
 use weft_cluster::consensus::BootstrapMode;
 use weft_dataplane::model::Observed;
+use weft_health::restart::MIN_RUN_DURATION;
 
 /// Delay before an agent that failed to start is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(2);

@@ -4,11 +4,16 @@
 #![allow(missing_docs, clippy::new_without_default, reason = "for tests only")]
 
 pub mod ledger;
+mod listener;
 pub mod mesh;
+mod metrics;
 mod netns;
+pub mod sample;
 mod temp;
 mod wait;
 
+pub use listener::listen_as_user;
+pub use metrics::check_metrics;
 pub use netns::{Ns, sh};
 pub use temp::TempDir;
 /// Writes a kubeconfig that needs no certificates.

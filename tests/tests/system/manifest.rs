@@ -129,7 +129,7 @@ fn roles_are_bound_to_the_account_the_pods_run_as() -> Result {
 
 #[test]
 fn probes_use_existing_routes_and_the_listen_address() -> Result {
-    let routes = read("agent/src/api/routes.rs")?;
+    let routes = read("crates/api/src/routes.rs")?;
     let set = only_of_kind(&documents("deploy/daemonset.yaml")?, "DaemonSet")?;
     let container = set.pointer(CONTAINER_POINTER).context("no container")?;
     let mut paths = Vec::new();

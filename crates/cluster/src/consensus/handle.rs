@@ -258,6 +258,11 @@ impl ConsensusHandle {
         self.core.role()
     }
 
+    /// Returns true if this node is the Raft leader.
+    pub fn is_leader(&self) -> bool {
+        self.role() == "leader"
+    }
+
     /// Returns the consensus status for `agent status`.
     pub fn status(&self) -> ConsensusStatus {
         self.core.status()

@@ -46,3 +46,6 @@ pub use handle::{Consensus, ConsensusHandle};
 pub use recover::{RECOVERY_JUMP, RecoverError};
 pub use service::KINDS;
 pub use voters::NodeLifetime;
+
+/// Time after which a dead voter is replaced.
+pub const DEAD_VOTER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

@@ -65,6 +65,12 @@ fn move_aside(file: &Path, missing: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns true if `state_dir` has a Raft log, and so a ledger. `IPALLOC_RANGE` no longer applies
+/// then.
+pub fn has_raft_log(state_dir: &Path) -> bool {
+    state_dir.join(CONSENSUS_LOG_FILE).exists()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -96,6 +96,11 @@ pub fn http_key(id: &str) -> AttachmentKey {
     AttachmentKey { container_id: id.to_owned(), ifname: String::new() }
 }
 
+/// Returns the key of the lease that holds the node's own overlay addresses.
+pub fn own_key() -> AttachmentKey {
+    http_key(weft_proto::names::EXPOSE_ID)
+}
+
 /// The result of a failed refill of this node's address pool: why requests for an address family
 /// cannot be served right now.
 #[derive(Debug, Clone)]
@@ -510,6 +515,18 @@ impl IpamService {
     /// Returns whether new addresses are allocated.
     pub fn gate(&self) -> AllocationGate {
         self.lock().gate.clone()
+    }
+
+    /// Waits until the duplicate identity check ends: peers have responded, or none does.
+    pub async fn wait_admitted(&self) {
+        while self.gate() == AllocationGate::Verifying {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Returns this node's own overlay addresses.
+    pub fn own_addresses(&self) -> Vec<IpAddr> {
+        self.addresses(&own_key())
     }
 
     /// Returns all leases.

@@ -1,10 +1,13 @@
 //! Fuzzes the HTTP server and the HTTP client of the local API.
 
 use std::sync::Arc;
+use weft_api::Limits;
+use weft_api::Limits;
+use weft_api::backend::Backends;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-use weft_agent::api::{self, ApiOptions, Token};
+use weft_api::{ApiOptions, Token};
 use weft_config::ApiCallers;
 
 use super::backend::CountingBackend;
@@ -126,7 +129,8 @@ async fn exchange(
         std::io::Result::Ok(())
     };
     let stop = async { drop(client_done.await) };
-    let serve = api::serve(None, Some(listener), backend, options, stop);
+    let backends = Backends { observer: Some(backend.clone()), ..Backends::from_single(&backend) };
+    let serve = weft_api::serve(None, Some(listener), backends, options, stop);
     let (client, ()) = tokio::join!(client, serve);
     client.map(|()| response)
 }

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
-use weft_agent::api::backend::Backend;
-use weft_agent::diagnose::{NodeReply, RelayRequest};
-use weft_agent::flows::{Scope, Selection};
-use weft_agent::ui::{Document, Observer};
+use weft_api::backend::{
+    AddressBackend, AttachmentBackend, ClusterBackend, DiagnosticsBackend, MigrationBackend,
+    Observer, StatusBackend,
+};
+use weft_api::messages::{Document, NodeReply, RelayRequest, Scope, Selection};
 use weft_cluster::leases::BackendError;
 use weft_config::StatusUi;
 use weft_proto::api::flows::{Flows, MAX_FLOWS};
@@ -78,15 +79,7 @@ fn out_of_bounds() -> Document {
     Err(BackendError::Internal("this should have been refused".to_owned()))
 }
 
-impl Backend for CountingBackend {
-    fn observer(&self) -> Option<&dyn Observer> {
-        Some(self)
-    }
-
-    fn diagnose(&self, _: RelayRequest) -> BackendFuture<'_, Vec<NodeReply>> {
-        self.count_call(Ok(Vec::new()))
-    }
-
+impl StatusBackend for CountingBackend {
     fn status(&self) -> Status {
         Status {
             health: Health::Ok,
@@ -118,7 +111,9 @@ impl Backend for CountingBackend {
     fn config(&self) -> serde_json::Value {
         serde_json::Value::Null
     }
+}
 
+impl AttachmentBackend for CountingBackend {
     fn attach(&self, _: AttachRequest) -> BackendFuture<'_, Attachment> {
         self.count_call(not_found())
     }
@@ -138,7 +133,9 @@ impl Backend for CountingBackend {
     fn leases(&self) -> Vec<LeaseInfo> {
         Vec::new()
     }
+}
 
+impl AddressBackend for CountingBackend {
     fn allocate(&self, _: String, _: Option<IpNet>, _: Duration) -> BackendFuture<'_, IpNet> {
         self.count_call(not_found())
     }
@@ -171,6 +168,12 @@ impl Backend for CountingBackend {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    fn expose(&self, _: IpNet, _: bool) -> BackendFuture<'_, ()> {
+        self.count_call(Ok(()))
+    }
+}
+
+impl ClusterBackend for CountingBackend {
     fn connect(&self, _: Vec<String>, _: bool) -> Result<(), BackendError> {
         self.changes.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -178,10 +181,6 @@ impl Backend for CountingBackend {
 
     fn forget(&self, _: Vec<String>) {
         self.changes.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn expose(&self, _: IpNet, _: bool) -> BackendFuture<'_, ()> {
-        self.count_call(Ok(()))
     }
 
     fn leave(&self) -> BackendFuture<'_, ()> {
@@ -198,5 +197,13 @@ impl Backend for CountingBackend {
 
     fn grow(&self, _: IpNet) -> BackendFuture<'_, ()> {
         self.count_call(Ok(()))
+    }
+}
+
+impl MigrationBackend for CountingBackend {}
+
+impl DiagnosticsBackend for CountingBackend {
+    fn diagnose(&self, _: RelayRequest) -> BackendFuture<'_, Vec<NodeReply>> {
+        self.count_call(Ok(Vec::new()))
     }
 }

@@ -2,7 +2,7 @@
 //! kernel's messages about packets and its state.
 
 use serde_json::{Value, json};
-use weft_agent::diagnose::inspect;
+use weft_diagnose::inspect;
 use weft_netlink::codec::{Writer, attr, attrs};
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::uapi::NFT_JUMP;

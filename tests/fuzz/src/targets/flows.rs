@@ -5,14 +5,14 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::json;
-use weft_agent::api::backend::Backend;
-use weft_agent::flows::inspect::{flows_from_entries, merge_flows};
-use weft_agent::status::flows::{metrics, render};
-use weft_agent::ui::inspect;
+use weft_api::backend::StatusBackend;
+use weft_diagnose::flows::inspect::{flows_from_entries, merge_flows};
+use weft_diagnose::ui::inspect;
 use weft_netlink::codec::{Writer, attrs};
 use weft_proto::api::flows::{Flow, FlowDenial, FlowEndpoint, Flows};
 use weft_proto::api::network::{NodeReport, Path};
 use weft_proto::api::{Condition, Health, NodeSummary, Reason};
+use weft_status::flows::{metrics, render};
 
 use super::backend::CountingBackend;
 

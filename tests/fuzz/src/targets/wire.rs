@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use weft_agent::nodes::detour;
-use weft_agent::nodes::probe::{MIN_PROBE_LEN, Packet, udp_payload};
+use weft_overlay::detour;
+use weft_overlay::probe::{MIN_PROBE_LEN, Packet, udp_payload};
 use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Message};
 use weft_proto::wire::KINDS;
 use weft_proto::wire::v1::{self, Hello, Rumor, SyncLeaves, SyncPart};

@@ -134,7 +134,7 @@ fn api_outage_keeps_policies_enforced_and_isolates_unknown_pods() -> Result {
     let reattached = lab.add_to_matrix("y", "a", reattached)?;
     oracle::update_pod_status(&mut known, "y", "a", &reattached);
     oracle::compare_with(&mut lab, "with pods attached while running from the cache", &known)?;
-    let text = weft_agent::status::policy::render(Some(&lab.policy(2)?));
+    let text = weft_status::policy::render(Some(&lab.policy(2)?));
     assert!(text.starts_with("policy     ENFORCED FROM CACHE"), "{text}");
 
     // If the table is deleted meanwhile, the agent rebuilds it from the cache.

@@ -69,7 +69,7 @@ fn serve_request(stream: &TcpStream, network: &str) -> Result {
         .take_while(|it| !it.is_empty())
         .collect();
     let path = head.first().and_then(|line| line.split(' ').nth(1)).context("no request")?;
-    let (html, policy) = weft_agent::ui::page::page();
+    let (html, policy) = weft_api::page::page();
     let (code, kind, body) = match path {
         "/ui" => (200, "text/html", html.as_str()),
         _ if path.starts_with("/v1/network") => (200, "application/json", network),

@@ -1,0 +1,349 @@
+//! Starts all components of the daemon, then waits for a signal or a reason to restart.
+//!
+//! The order is: directories, overlap checks, token, sockets, identity, Kubernetes, data plane,
+//! policy, mesh, encryption, consensus, leases, HTTP. This way, a problem that the operator must
+//! fix stops the startup where it is detected, instead of surfacing later as a failure of another
+//! component.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use weft_cluster::state_dir;
+
+use anyhow::{Context, Result, bail};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::unistd::geteuid;
+use weft_cluster::identity::{node_key, session};
+use weft_config::Config;
+use weft_controller::{BootParams, PendingBoot};
+use weft_dataplane::Dataplane;
+use weft_health::startup::StartupConditions;
+use weft_host::{files, panics};
+use weft_kube::{Kube, cache};
+use weft_mesh::Mesh;
+use weft_overlay::{bootstrap, underlay, wireguard};
+use weft_pods::{policy, policy_feed, range_check};
+use weft_proto::id::NodeId;
+use weft_proto::ledger::format_ranges;
+use weft_takeover::mode;
+
+use crate::components::{dataplane_config, mesh_config, shut_down, start_consensus};
+use crate::host_checks::HOST_CHECKS;
+use crate::listeners::Listeners;
+use crate::starting_backend::{StartingBackend, StartingServer};
+use crate::wiring::{Components, wire};
+use crate::{autodetect, restart, standby};
+
+/// Runs the agent until SIGTERM or SIGINT.
+pub fn run(config: Config) -> Result<()> {
+    tracing::info!(
+        "weft {} starting: node={} ipalloc-range={}",
+        env!("CARGO_PKG_VERSION"),
+        config.node_name,
+        if config.has_explicit_range() {
+            format_ranges(&config.ranges)
+        } else {
+            "default".to_owned()
+        },
+    );
+    panics::abort_on_panic();
+    raise_file_limit();
+    // Use one worker thread. Two would mostly wake each other, and slow work (consensus log, data
+    // plane) has its own threads.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .max_blocking_threads(8)
+        .thread_name("weft")
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    let result = runtime.block_on(serve(config));
+    runtime.shutdown_timeout(Duration::from_secs(2));
+    match result.map_err(add_root_hint)? {
+        StopReason::Signal => Ok(()),
+        StopReason::Restart => {
+            Err(restart::reexec_self()).context("the agent cannot restart itself")
+        }
+    }
+}
+
+/// Adds a hint to any error if the process is not root, because missing privileges are then the
+/// likely cause.
+fn add_root_hint(error: anyhow::Error) -> anyhow::Error {
+    if geteuid().is_root() { error } else { error.context("run it as root") }
+}
+
+/// Raises the soft limit on open files to the hard limit. Every waiting plugin process holds a
+/// connection, and processes often start with a soft limit of 1024.
+fn raise_file_limit() {
+    let files = Resource::RLIMIT_NOFILE;
+    let raised =
+        getrlimit(files).and_then(|(_, hard_limit)| setrlimit(files, hard_limit, hard_limit));
+    if let Err(error) = raised {
+        tracing::warn!("cannot raise the open file limit (RLIMIT_NOFILE): {error}");
+    }
+}
+
+/// Why the agent stopped.
+enum StopReason {
+    Signal,
+    Restart,
+}
+
+fn make_dir(path: &Path, variable: &str) -> Result<()> {
+    files::create_private_dir(path).with_context(|| {
+        format!("cannot create {} ({variable}); is it mounted and writable?", path.display())
+    })
+}
+
+/// Fails if the node ran in Kubernetes before. Called when there is no access to an API server.
+///
+/// Without Kubernetes, the agent removes the network policy rules and has no cluster key unless one
+/// is configured. That is not intended if the agent was started by hand on a Kubernetes node, or if
+/// its pod has lost its service account.
+fn check_kubernetes(config: &Config) -> Result<()> {
+    let cache_file = config.state_dir.join(cache::FILE);
+    if !config.kubernetes.enabled || !cache_file.exists() {
+        return Ok(());
+    }
+    bail!(
+        "this node is in Kubernetes, according to {}, but the agent has neither KUBECONFIG nor a \
+         pod's service account, so it would stop enforcing network policy here. Nothing was \
+         changed. Run the agent from its DaemonSet, which must mount the service account \
+         (automountServiceAccountToken); or set KUBECONFIG; or, if the node has left Kubernetes, \
+         set KUBERNETES=off",
+        cache_file.display()
+    );
+}
+
+async fn serve(mut config: Config) -> Result<StopReason> {
+    let mut stop = Signals::new()?;
+    let kube = Kube::from_config(&config)?;
+    if kube.is_none() {
+        check_kubernetes(&config)?;
+    }
+    open_state(&config)?;
+    if !autodetect::complete_config(&mut config, kube.as_ref(), stop.wait()).await? {
+        return Ok(StopReason::Signal);
+    }
+    mode::apply_stored_request(&mut config);
+    let wait_reason = standby::standby_reason(&config, kube.is_some());
+    if kube.is_none() && wait_reason.is_none() {
+        weft_takeover::check_overlaps(&config)?;
+        range_check::check_connections(&config)?;
+    }
+
+    // Create the token before anything listens, because plugins read it and then connect.
+    let token = weft_api::Token::load_or_create(&config.run_dir)?;
+    let local = Listeners::open(&config).await?;
+    let identity = node_key::load_identity(&config.state_dir)?;
+    // While the startup waits, a signal stops the agent, and a change of the discovered pod CIDR
+    // restarts it.
+    let mut interrupted_by = StopReason::Signal;
+    let (discovery_config, discovery_kube) = (config.clone(), kube.clone());
+    let interrupt = async {
+        tokio::select! {
+            () = stop.wait() => {}
+            () = weft_controller::pod_cidr::changed(&discovery_config, discovery_kube.as_ref(), HOST_CHECKS) => {
+                interrupted_by = StopReason::Restart;
+            }
+        }
+    };
+    if let Some(reason) = wait_reason {
+        let api_access = (&local, &token);
+        let should_restart =
+            standby::run(config, identity, kube, reason, api_access, interrupt).await?;
+        return Ok(if should_restart { StopReason::Restart } else { interrupted_by });
+    }
+    let me = identity.node();
+    let boot = match kube {
+        None => {
+            drop(interrupt);
+            BootParams::from_config(&config)
+        }
+        Some(kube) => {
+            let known = boot_from_kubernetes(&config, me, kube, &local, &token, interrupt).await?;
+            match known {
+                Some(boot) => boot,
+                None => return Ok(interrupted_by),
+            }
+        }
+    };
+
+    weft_takeover::masquerade::apply_stored(&mut config);
+    let previous_cni = weft_takeover::read_record(&config);
+    tokio::select! {
+        () = weft_takeover::await_predecessor(&config, previous_cni.as_ref()) => {}
+        () = stop.wait() => return Ok(StopReason::Signal),
+    }
+    let dataplane = Dataplane::start(dataplane_config(&config, me, &boot, previous_cni.as_ref()))?;
+    let mut underlay = dataplane.underlay();
+    if underlay.is_empty() {
+        // The configured addresses count as this node's even before an interface has them.
+        underlay.clone_from(&boot.underlay);
+    }
+    let address_tracker = underlay::AddressTracker::new(
+        underlay.first(),
+        &underlay::AddressSnapshot::read(&dataplane),
+    );
+    let policy = policy::start(&config, boot.kubernetes.is_some(), dataplane.flows())?;
+    let feed = policy_feed::create_feed(
+        policy.as_ref(),
+        boot.kubernetes.as_ref().map(|context| &context.kube),
+    );
+
+    let session = session(&config.state_dir)?;
+    let mtu = dataplane.mtu();
+    let mesh = Mesh::start(mesh_config(&config, &boot, identity.clone(), session, &underlay, mtu))?;
+    let encryption = wireguard::Encryption::start(&config, &mesh, identity, session)?;
+
+    if boot.claim.is_some_and(|claim| !claim.is_fresh()) {
+        // The startup was slow, so another node may have taken over the bootstrap.
+        mesh.shutdown().await;
+        return Ok(StopReason::Restart);
+    }
+    let bootstrap_role = boot.bootstrap_role.unwrap_or_else(|| {
+        bootstrap::bootstrap_role(
+            &config.ipalloc_init,
+            &config.peers,
+            underlay.first().copied(),
+            &dataplane.addresses(),
+            &config.node_name,
+            config.mesh_port,
+        )
+    });
+    let consensus = start_consensus(&config, &mesh, session, bootstrap_role).await?;
+    let http_addr = config.http_addr;
+    let components = Components {
+        config: Arc::new(config),
+        underlay,
+        address_tracker,
+        dataplane,
+        policy,
+        feed,
+        mesh: mesh.clone(),
+        encryption: Arc::new(encryption),
+        consensus: consensus.clone(),
+        kubernetes: boot.kubernetes,
+        keys: boot.keys,
+        previous_cni,
+    };
+    let mut running = wire(components, local, token).await?;
+    tracing::info!(node = %me, http = %http_addr, "agent is up");
+
+    let ended = tokio::select! {
+        () = stop.wait() => Ok(StopReason::Signal),
+        () = restart::wait_until_needed(&running.restart_watcher) => Ok(StopReason::Restart),
+        // These tasks run forever. Without one of them, the node would look alive but not work.
+        Some(ended) = running.tasks.join_next() => Err(ended),
+    };
+    tracing::info!("stopping; the data plane is left in place");
+    running.tasks.abort_all();
+    running.policy.flush_policy_cache();
+    shut_down(Some(&consensus), Some(&mesh)).await;
+    match ended {
+        Ok(end) => Ok(end),
+        Err(Ok(())) => bail!("a task of the agent exited unexpectedly; the log above says which"),
+        Err(Err(e)) => bail!("a task of the agent failed: {e}; please report this"),
+    }
+}
+
+/// Gathers the startup parameters from Kubernetes, and serves HTTP while it waits for them. Returns
+/// `None` if `stop` completes first.
+async fn boot_from_kubernetes(
+    config: &Config,
+    me: NodeId,
+    kube: Kube,
+    local: &Listeners,
+    token: &weft_api::Token,
+    stop: impl Future<Output = ()>,
+) -> Result<Option<BootParams>> {
+    let pending = match PendingBoot::begin(config, me, kube.clone(), HOST_CHECKS).await? {
+        ControlFlow::Break(params) => return Ok(Some(params)),
+        ControlFlow::Continue(pending) => pending,
+    };
+    let waits = StartupConditions::default();
+    let backend = StartingBackend::new(config, me, Some(kube), Arc::clone(&waits));
+    let server = StartingServer::open(backend, local, token)?;
+    let params = tokio::select! {
+        params = pending.wait(config, &waits) => Some(params),
+        () = stop => None,
+    };
+    server.close().await;
+    Ok(params)
+}
+
+/// Creates `STATE_DIR` and `RUN_DIR`, and rejects a `STATE_DIR` that this node or this version must
+/// not use. Archives the state of a cluster that this node has left.
+fn open_state(config: &Config) -> Result<()> {
+    make_dir(&config.state_dir, "STATE_DIR")?;
+    make_dir(&config.run_dir, "RUN_DIR")?;
+    state_dir::format::check_and_update(&config.state_dir)?;
+    state_dir::owner::check_and_claim(&config.state_dir, &config.node_name)?;
+    let archive =
+        state_dir::archive::archive_if_requested(&config.state_dir).with_context(|| {
+            format!("cannot archive the contents of {}", config.state_dir.display())
+        })?;
+    if let Some(archive) = archive {
+        tracing::warn!(
+            "starting with empty state; the state of the former cluster is in {}",
+            archive.display()
+        );
+    }
+    Ok(())
+}
+
+/// Listens for SIGTERM and SIGINT.
+struct Signals {
+    term: tokio::signal::unix::Signal,
+    int: tokio::signal::unix::Signal,
+}
+
+impl Signals {
+    fn new() -> Result<Self> {
+        use tokio::signal::unix::{SignalKind, signal};
+        Ok(Self {
+            term: signal(SignalKind::terminate()).context("cannot catch SIGTERM")?,
+            int: signal(SignalKind::interrupt()).context("cannot catch SIGINT")?,
+        })
+    }
+
+    async fn wait(&mut self) {
+        tokio::select! {
+            _ = self.term.recv() => {}
+            _ = self.int.recv() => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use weft_config::{Flags, MapEnv};
+    use weft_testkit::TempDir;
+
+    #[test]
+    fn file_limit_is_raised_to_the_hard_limit() {
+        let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, hard_limit - 1, hard_limit).unwrap();
+        raise_file_limit();
+        assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (hard_limit, hard_limit));
+    }
+
+    #[test]
+    fn a_kubernetes_node_does_not_start_without_api_access() {
+        let dir = TempDir::new();
+        let check = |kubernetes| {
+            let env = [("STATE_DIR", dir.to_str().unwrap()), ("KUBERNETES", kubernetes)];
+            check_kubernetes(&Config::parse(&MapEnv::new(env), &Flags::new()).unwrap())
+        };
+        check("auto").unwrap();
+        fs::write(dir.join(cache::FILE), "{}").unwrap();
+        let message = check("auto").unwrap_err().to_string();
+        assert!(message.contains("DaemonSet") && message.contains("KUBERNETES=off"), "{message}");
+        check("off").unwrap();
+    }
+}

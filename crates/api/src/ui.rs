@@ -1,0 +1,176 @@
+//! Routes for the web UI and `agent flows`, and their access control.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use weft_cluster::leases::BackendError;
+use weft_config::StatusUi;
+use weft_proto::api::flows::MAX_FLOWS;
+use weft_status::condition_docs::explanation;
+
+use crate::backend::Observer;
+use crate::guard::{check_host, has_token};
+use crate::messages::{Document, Scope, Selection};
+use crate::page;
+use crate::response::{error_for_path, ok, v1_error, with_timeout};
+use crate::routes::{Api, query_param};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+const DEFAULT_FLOW_LIMIT: usize = 100;
+/// Maximum length of a name parameter. A pod's `namespace/name` has at most 317 bytes.
+const MAX_NAME_LEN: usize = 320;
+
+/// All paths that the web UI needs. They are read-only.
+pub const PATHS: [&str; 5] = ["/ui", "/v1/network", "/v1/explain", "/v1/node", "/v1/flows"];
+
+pub(crate) fn routes() -> Router<Arc<Api>> {
+    PATHS.into_iter().fold(Router::new(), |router, path| router.route(path, get(handle)))
+}
+
+async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
+    let uri = request.uri().clone();
+    let (path, raw) = (uri.path(), uri.query());
+    let Some(observer) = api.backends.observer.as_deref() else {
+        let why = "the agent is still starting; `agent status` shows what it is waiting for";
+        return error_for_path(path, StatusCode::SERVICE_UNAVAILABLE, "not_ready", why);
+    };
+    if let Err(why) = authorize(&api, observer.exposure(), &request) {
+        return error_for_path(path, StatusCode::FORBIDDEN, "forbidden", why);
+    }
+    let mut response = match path {
+        "/ui" => page_response(),
+        "/v1/explain" => match explanation(&query_param(raw, "reason").unwrap_or_default()) {
+            Some(text) => ok(text),
+            None => v1_error(&BackendError::NotFound("reason: no such condition".to_owned())),
+        },
+        _ => match with_timeout(QUERY_TIMEOUT, query_observer(observer, path, raw)).await {
+            Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
+            Err(error) => v1_error(&error),
+        },
+    };
+    add_security_headers(&mut response);
+    response
+}
+
+/// Returns the HTML of the web UI.
+pub fn page_response() -> Response {
+    let (html, policy) = page::page();
+    let kind = (header::CONTENT_TYPE, "text/html; charset=utf-8".to_owned());
+    ([kind, (header::CONTENT_SECURITY_POLICY, policy)], Body::from(html)).into_response()
+}
+
+/// Adds headers that prevent the response from being cached or embedded by other sites.
+pub fn add_security_headers(response: &mut Response) {
+    for (name, value) in [
+        ("cache-control", "no-store"),
+        ("x-content-type-options", "nosniff"),
+        ("referrer-policy", "no-referrer"),
+        ("cross-origin-resource-policy", "same-origin"),
+    ] {
+        response.headers_mut().insert(name, header::HeaderValue::from_static(value));
+    }
+}
+
+/// Checks access to a web UI route. Flows and the pods of other nodes are restricted to root, as
+/// they are in the kernel.
+fn authorize(api: &Api, exposure: StatusUi, request: &Request) -> Result<(), &'static str> {
+    let sensitive = ["/v1/node", "/v1/flows"].contains(&request.uri().path());
+    match (&api.auth, exposure) {
+        (Some(local), _) if sensitive && !has_token(&local.token, request) => {
+            Err("viewing pods and flows requires the local token: open the web UI with `agent \
+                 ui`, as root")
+        }
+        (Some(_), _) => Ok(()),
+        (None, StatusUi::Off) => {
+            Err("the web UI is not served on this address: see STATUS_UI, or use `agent ui`")
+        }
+        (None, StatusUi::Nodes) if sensitive => {
+            Err("pods and flows are not shown on this address (STATUS_UI=nodes): use `agent ui`")
+        }
+        (None, _) => check_host(request).map_err(|rejection| rejection.2),
+    }
+}
+
+async fn query_observer(observer: &dyn Observer, path: &str, raw: Option<&str>) -> Document {
+    match path {
+        "/v1/network" => {
+            observer.network(number_param(raw, "after", 0, u64::MAX)?.unwrap_or(0)).await
+        }
+        "/v1/node" => {
+            let missing = || BackendError::BadRequest("name: expected a node name".to_owned());
+            observer.node(name_param(raw, "name")?.ok_or_else(missing)?).await
+        }
+        _ => {
+            let (scope, selection) = parse_flows_query(raw)?;
+            observer.flows(scope, selection).await
+        }
+    }
+}
+
+fn number_param(
+    raw: Option<&str>,
+    key: &str,
+    min: u64,
+    max: u64,
+) -> Result<Option<u64>, BackendError> {
+    let parse = |text: String| {
+        let bad =
+            || BackendError::BadRequest(format!("{key}: expected a number from {min} to {max}"));
+        text.parse().ok().filter(|number| (min..=max).contains(number)).ok_or_else(bad)
+    };
+    query_param(raw, key).map(parse).transpose()
+}
+
+fn name_param(raw: Option<&str>, key: &str) -> Result<Option<String>, BackendError> {
+    match query_param(raw, key) {
+        Some(text) if text.len() > MAX_NAME_LEN => {
+            Err(BackendError::BadRequest(format!("{key}: must be at most {MAX_NAME_LEN} bytes")))
+        }
+        text => Ok(text.filter(|text| !text.is_empty())),
+    }
+}
+
+fn parse_flows_query(raw: Option<&str>) -> Result<(Scope, Selection), BackendError> {
+    let flag = |key| match query_param(raw, key).as_deref() {
+        None | Some("false") => Ok(false),
+        Some("true") => Ok(true),
+        Some(_) => Err(BackendError::BadRequest(format!("{key}: expected true or false"))),
+    };
+    let scope = match (name_param(raw, "node")?, flag("all")?) {
+        (Some(_), true) => {
+            return Err(BackendError::BadRequest(
+                "node: cannot be combined with all=true".to_owned(),
+            ));
+        }
+        (Some(node), false) => Scope::Node(node),
+        (None, true) => Scope::Cluster,
+        (None, false) => Scope::Local,
+    };
+    let limit =
+        number_param(raw, "limit", 1, MAX_FLOWS as u64)?.map_or(DEFAULT_FLOW_LIMIT, |n| n as usize);
+    Ok((scope, Selection { pod: name_param(raw, "pod")?, refused: flag("refused")?, limit }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flow_queries_are_parsed_and_errors_name_the_parameter() {
+        let (scope, selection) = parse_flows_query(Some("all=true&pod=shop%2F&limit=7")).unwrap();
+        let expected = Selection { pod: Some("shop/".into()), refused: false, limit: 7 };
+        assert_eq!((scope, selection), (Scope::Cluster, expected));
+        assert_eq!(parse_flows_query(Some("node=&pod=")).unwrap().0, Scope::Local);
+        let long = format!("pod={}", "x".repeat(400));
+        for bad in ["limit=0", "limit=2001", "limit=x", "refused=1", "node=n1&all=true", &long] {
+            let message = parse_flows_query(Some(bad)).unwrap_err().to_string();
+            assert_eq!(message.split(':').next(), bad.split('=').next());
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Resolves the pod names and addresses that an operator gives as the endpoints of a connection.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use weft_diagnose::{LocateResult, Request};
+use weft_host::text::join_first;
+
+use super::{parse_reply, run_on_nodes};
+use crate::client::Client;
+
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A pod, a node, or an external address.
+#[derive(Debug, Clone)]
+pub(super) struct Endpoint {
+    /// The node that has the endpoint, or `None` if no responding node has it.
+    pub(super) node: Option<String>,
+    pub(super) pod: Option<String>,
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let addresses = join_first(self.addresses.iter(), 2);
+        match (&self.pod, &self.node) {
+            (Some(pod), Some(node)) => write!(f, "{pod} ({addresses} on {node})"),
+            (_, Some(node)) => write!(f, "node {node} ({addresses})"),
+            _ => f.write_str(&addresses),
+        }
+    }
+}
+
+/// Queries all nodes for the pod or node that has this name or address.
+pub(super) fn locate(client: &Client, name: &str) -> anyhow::Result<Endpoint> {
+    let (mut matches, mut unreachable) = (Vec::new(), Vec::new());
+    for reply in run_on_nodes(client, &[], &Request::Locate(name.to_owned()), LOCATE_TIMEOUT)? {
+        match parse_reply::<Vec<LocateResult>>(&reply) {
+            Ok(found) => {
+                matches.extend(found.into_iter().map(|LocateResult { pod, addresses }| Endpoint {
+                    node: Some(reply.node.clone()),
+                    pod,
+                    addresses,
+                }));
+            }
+            Err(why) => unreachable.push(format!("{} ({why})", reply.node)),
+        }
+    }
+    if matches.len() > 1 {
+        bail!(
+            "`{name}` is ambiguous, it may be {}: give its namespace, or its address",
+            join_first(matches.iter(), 4)
+        );
+    }
+    let external =
+        name.parse().ok().map(|ip| Endpoint { node: None, pod: None, addresses: vec![ip] });
+    matches.pop().or(external).with_context(|| match unreachable.is_empty() {
+        true => {
+            format!("no node has a pod `{name}`; it may have exited, or use the host network")
+        }
+        false => format!(
+            "no reachable node has a pod `{name}`; could not query: {}",
+            join_first(unreachable.iter(), 4)
+        ),
+    })
+}

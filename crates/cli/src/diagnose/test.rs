@@ -1,0 +1,210 @@
+//! `agent test`.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use serde_json::json;
+use weft_api::messages::{NodeReply, StepError};
+use weft_diagnose::Request;
+use weft_diagnose::test::evaluate::{Check, CheckResult, Node, Test};
+use weft_diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
+use weft_host::text::{pluralize, sanitize};
+
+use super::{exit_code, parse_reply, run_on_nodes};
+use crate::args::{Output, OutputArg};
+use crate::client::Client;
+use crate::out::Printer;
+
+/// Base timeout for the first step of `agent test`, in which the nodes open their probe ports. A
+/// node that takes longer is excluded from the test.
+const BEGIN_TIMEOUT: Duration = Duration::from_millis(1800);
+/// Time that is added to [`BEGIN_TIMEOUT`] for each node, because the local agent connects to all
+/// of them.
+const BEGIN_TIMEOUT_PER_NODE: Duration = Duration::from_millis(30);
+/// Timeout for each of the later steps of `agent test`: sending the probes, and collecting the
+/// counts. Sending takes 2 s if packets are lost.
+const STEP_TIMEOUT: Duration = Duration::from_secs(6);
+
+#[derive(Debug, Args)]
+pub(crate) struct TestArgs {
+    /// Test only between these nodes; by default, all nodes (at most 256)
+    nodes: Vec<String>,
+    /// Also connect from every node to this TCP server, such as a service or an external host
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
+    to: Vec<(String, SocketAddr)>,
+    /// Also query this DNS server from every node
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = parse_dns_server)]
+    dns: Vec<SocketAddr>,
+    /// Name to look up on the --dns servers
+    #[arg(long, default_value = "kubernetes.default.svc.cluster.local", value_parser = parse_dns_name)]
+    name: String,
+    #[command(flatten)]
+    output: OutputArg,
+}
+
+fn parse_server(text: &str) -> Result<(String, SocketAddr), String> {
+    let mut resolved = text
+        .to_socket_addrs()
+        .map_err(|error| format!("{error}; expected HOST:PORT, such as 192.0.2.1:443"))?;
+    let first = resolved.next().ok_or("the name does not resolve to any address")?;
+    // Prefer IPv4: few nodes lack it, but many have no IPv6 route.
+    let address = [first].into_iter().chain(resolved).find(SocketAddr::is_ipv4).unwrap_or(first);
+    Ok((text.to_owned(), address))
+}
+
+fn parse_dns_server(text: &str) -> Result<SocketAddr, &'static str> {
+    let plain = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53));
+    plain.or_else(|_| text.parse()).map_err(|_| "expected an IP address, such as 10.96.0.10")
+}
+
+fn parse_dns_name(text: &str) -> Result<String, String> {
+    encode_query(text).map(|_| text.to_owned())
+}
+
+/// `agent test`.
+pub(crate) fn test(client: &Client, args: &TestArgs) -> ExitCode {
+    exit_code(run(client, args))
+}
+
+fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
+    ensure!(
+        args.to.len() + args.dns.len() <= MAX_EXTERNAL_TARGETS,
+        "--to and --dns: at most {MAX_EXTERNAL_TARGETS} servers in total"
+    );
+    let start = Instant::now();
+    let plan = Plan { dns: args.dns.clone(), name: args.name.clone(), ..Plan::default() };
+    let test = run_test_steps(
+        client,
+        &args.nodes,
+        Test { plan, targets: args.to.clone(), ..Test::default() },
+    )?;
+    let mut checks = test.evaluate();
+    super::denials::add_policy_hints(client, &test, &mut checks);
+    let failed = checks.iter().find(|check| check.result == CheckResult::Failed);
+    let untested = failed.is_none() && !sent_packets(&checks);
+    let summary = summary(&checks, test.nodes.len(), start.elapsed());
+    let text = match args.output.output {
+        Output::Json => format!(
+            "{:#}",
+            json!({ "passed": failed.is_none() && !untested, "summary": summary, "checks": checks })
+        ),
+        Output::Text => checks.iter().map(format_check).chain([format!("\n{summary}")]).collect(),
+    };
+    Printer::default().print(&text)?;
+    ensure!(!untested, "nothing to test: start a pod or a second node, or name a server with --to");
+    Ok(failed.is_none())
+}
+
+/// Returns true if a check that sends packets has passed. The `nodes` check, which only queries the
+/// agents, does not count.
+fn sent_packets(checks: &[Check]) -> bool {
+    checks.iter().any(|check| check.result == CheckResult::Ok && check.check != "nodes")
+}
+
+/// Runs `agent test` on the given nodes in three steps: open the probe ports, send the probes, and
+/// collect the counts of received probes.
+pub(super) fn run_test_steps(
+    client: &Client,
+    nodes: &[String],
+    mut test: Test,
+) -> anyhow::Result<Test> {
+    let size = match nodes.len() {
+        0 => {
+            let status: serde_json::Value = client.get_json("/v1/status")?;
+            status["mesh"]["members"].as_array().map_or(0, Vec::len) + 1
+        }
+        named => named,
+    };
+    ensure!(
+        size <= MAX_NODES,
+        "a test can include at most {MAX_NODES} nodes, not {size}: name the nodes to test, as in \
+         `agent test n1 n2`"
+    );
+    let run = rand::random();
+    test.plan.run = run;
+    let begin_timeout = BEGIN_TIMEOUT + BEGIN_TIMEOUT_PER_NODE * u32::try_from(size)?;
+    for reply in run_on_nodes(client, nodes, &Request::TestBegin(run), begin_timeout)? {
+        let (station, (sent, arrivals)) = (parse_reply(&reply), Default::default());
+        test.nodes.push(Node {
+            name: reply.node,
+            overlay: reply.overlay,
+            participant: station,
+            sent,
+            arrivals,
+        });
+    }
+    let participants: Vec<String> =
+        test.participants().map(|(node, _)| node.name.clone()).collect();
+    if participants.is_empty() {
+        let first = test.nodes.first().context("there are no nodes")?;
+        let why = first.participant.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        bail!("no node can take part in the test; {}: {why}", first.name);
+    }
+    test.make_plan();
+    let sent =
+        run_on_nodes(client, &participants, &Request::TestSend(test.plan.clone()), STEP_TIMEOUT);
+    // End the test even after a failure, so that no sockets stay open.
+    let ended = run_on_nodes(client, &participants, &Request::TestEnd(run), STEP_TIMEOUT);
+    let (sent, ended) = (sent?, ended?);
+    for node in test.nodes.iter_mut().filter(|node| node.participant.is_ok()) {
+        let own = |reply: &&NodeReply| reply.node == node.name;
+        let sent = sent.iter().find(own).map_or(Err(StepError::NoResponse), parse_reply);
+        let arrivals = ended.iter().find(own).map_or(Err(StepError::NoResponse), parse_reply);
+        match (sent, arrivals) {
+            (Ok(sent), Ok(arrivals)) => (node.sent, node.arrivals) = (sent, arrivals),
+            (Err(why), _) | (_, Err(why)) => node.participant = Err(why),
+        }
+    }
+    Ok(test)
+}
+
+fn format_check(check: &Check) -> String {
+    let mark = match check.result {
+        CheckResult::Ok => "ok",
+        CheckResult::Failed => "FAILED",
+        CheckResult::Skipped => "skipped",
+        CheckResult::Note => "note",
+    };
+    let line = format!("{mark:<8}{:<10}{}\n", check.check, sanitize(&check.message));
+    if check.hint.is_empty() {
+        line
+    } else {
+        format!("{line}{:<18}do: {}\n", "", sanitize(&check.hint))
+    }
+}
+
+/// Returns the final line of the output. It names the first failure, which is the one to fix first.
+fn summary(checks: &[Check], nodes: usize, elapsed: Duration) -> String {
+    let with_mark = |mark| checks.iter().filter(move |check| check.result == mark);
+    let mut failed = with_mark(CheckResult::Failed);
+    if let Some(first) = failed.next() {
+        let more = match failed.count() {
+            0 => String::new(),
+            more => format!(" ({} above)", pluralize(more, "more failure")),
+        };
+        return format!("FAILED: {}{more}.", sanitize(&first.message));
+    }
+    if !sent_packets(checks) {
+        return "NOT TESTED: no packet was sent.".to_owned();
+    }
+    let notes = match with_mark(CheckResult::Note).count() {
+        0 => String::new(),
+        notes => format!(" See {} above.", pluralize(notes, "note")),
+    };
+    let skipped: Vec<&str> = with_mark(CheckResult::Skipped).map(|check| check.check).collect();
+    let not_tested = if skipped.is_empty() {
+        String::new()
+    } else {
+        format!("; not tested: {}", skipped.join(", "))
+    };
+    let tenths = elapsed.as_millis().div_ceil(100);
+    format!(
+        "PASSED: the network works on {}, in {}.{} s{not_tested}.{notes}",
+        pluralize(nodes, "node"),
+        tenths / 10,
+        tenths % 10
+    )
+}

@@ -1,0 +1,123 @@
+//! `agent ui`: a local HTTP proxy for a browser. It forwards the web UI's requests to the agent and
+//! adds the token.
+//!
+//! Every user on the machine can reach the proxy's port, so every path starts with a random key.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::Context;
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use clap::Args;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use weft_api::Limits;
+use weft_host::machine;
+
+use crate::client::{Client, ClientError};
+use crate::out::Printer;
+
+#[derive(Debug, Args)]
+pub(crate) struct UiArgs {
+    /// Port to listen on, at 127.0.0.1; by default, any free port
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    port: u16,
+    /// Exit when stdin is closed (for `kubectl exec -i` and `ssh`, which send no signal)
+    #[arg(long)]
+    until_eof: bool,
+}
+
+struct Proxy {
+    client: Client,
+    key: String,
+}
+
+/// Serves the web UI until the process is stopped or, with `--until-eof`, stdin is closed.
+pub(crate) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
+    // Fail early if no agent is running or its token is not readable.
+    client.send_with_token("GET", "/healthz", "")?;
+    let (stop_tx, stop_rx) = oneshot::channel::<()>();
+    let mut stop_tx = Some(stop_tx);
+    if let Some(stop_tx) = stop_tx.take_if(|_| args.until_eof) {
+        std::thread::spawn(move || {
+            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            drop(stop_tx);
+        });
+    }
+    let key = format!("{:032x}", rand::random::<u128>());
+    let proxy = Arc::new(Proxy { client: client.clone(), key });
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let served = runtime.block_on(async {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, args.port));
+        let listener = TcpListener::bind(address)
+            .await
+            .with_context(|| format!("cannot listen on {address}; choose another --port"))?;
+        Printer::default().print(&format!("http://{}/{}/ui", listener.local_addr()?, proxy.key))?;
+        let router = Router::new().fallback(get(forward)).with_state(proxy);
+        let stop_rx = Box::pin(async { drop(stop_rx.await) });
+        weft_api::serve_ui_proxy(listener, router, Limits::default(), stop_rx).await;
+        Ok(ExitCode::SUCCESS)
+    });
+    // Do not block on a request that is still waiting for the agent.
+    runtime.shutdown_background();
+    served
+}
+
+/// Returns the path and query to request from the agent, if `uri` starts with the proxy's secret
+/// `key`, followed by one of the web UI's paths.
+fn upstream_path(key: &str, uri: &Uri) -> Option<String> {
+    let (given, path) = uri.path().strip_prefix('/')?.split_at_checked(key.len())?;
+    let has_key = weft_api::constant_time_eq(key.as_bytes(), given.as_bytes());
+    let query = uri.query().unwrap_or_default();
+    (has_key && weft_api::ui::PATHS.contains(&path)).then(|| format!("{path}?{query}"))
+}
+
+async fn forward(State(proxy): State<Arc<Proxy>>, uri: Uri) -> Response {
+    let mut response = match upstream_path(&proxy.key, &uri) {
+        None => (StatusCode::NOT_FOUND, "open the URL that `agent ui` printed\n").into_response(),
+        Some(path) if path.starts_with("/ui?") => weft_api::ui::page_response(),
+        Some(path) => {
+            let content_type =
+                if path.starts_with("/v1/explain?") { "text/plain" } else { "application/json" };
+            match machine::blocking(move || proxy.client.send_with_token("GET", &path, "")).await {
+                Ok(Ok(body)) => ([(header::CONTENT_TYPE, content_type)], body).into_response(),
+                Ok(Err(ClientError::Rejected { code, message })) => {
+                    let code = StatusCode::from_u16(code).unwrap_or(StatusCode::BAD_GATEWAY);
+                    (code, message).into_response()
+                }
+                Ok(Err(error)) => (StatusCode::BAD_GATEWAY, error.to_string()).into_response(),
+                Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+            }
+        }
+    };
+    weft_api::ui::add_security_headers(&mut response);
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ui_requests_with_the_key_are_forwarded() {
+        let target = |uri: &str| upstream_path("abcd", &uri.parse().unwrap());
+        assert_eq!(target("/abcd/v1/flows?pod=a%2Fb").as_deref(), Some("/v1/flows?pod=a%2Fb"));
+        for other in [
+            "/",
+            "/ui",
+            "/abc/ui",
+            "/abce/ui",
+            "/abcde/ui",
+            "/abcd/v1/config",
+            "/abcd/ui/../report",
+        ] {
+            assert_eq!(target(other), None, "{other}");
+        }
+    }
+}

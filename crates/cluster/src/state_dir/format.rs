@@ -1,0 +1,94 @@
+//! The format version of the files in `STATE_DIR` and `RUN_DIR`. An agent must not guess at files
+//! that a newer version wrote.
+//!
+//! The version, called `form` on disk, is incremented when a release writes something that its
+//! predecessor cannot read. It is written before the first such file, so an older agent exits with
+//! a clear error before it has changed anything. Without a version file, the format is 1.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use weft_host::files;
+
+/// The newest version of the on-disk state format that this release reads, and the one that it
+/// writes.
+const STATE_FORMAT: u32 = 1;
+/// Name of the version file in `STATE_DIR`.
+pub const FILE: &str = "form";
+
+/// Contents of the version file. Later releases may add fields.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct FormatMarker {
+    form: u32,
+    /// The weft release that wrote this format version.
+    weft: String,
+}
+
+/// The reason why this release cannot use the files in `STATE_DIR`.
+#[derive(Debug, thiserror::Error)]
+pub enum FormatError {
+    #[error(
+        "{} says that weft {writer} wrote these files in a newer format (form {form}); this is \
+         weft {}, which reads formats up to {STATE_FORMAT}. Nothing was changed: start weft {writer} or \
+         newer on this node. To downgrade across this format change, rejoin as a new node: stop \
+         its pods, run `agent rmpeer` with --force on another node, then move the directory away",
+        .path.display(), env!("CARGO_PKG_VERSION")
+    )]
+    Newer { path: PathBuf, form: u32, writer: String },
+    #[error("cannot {what} {}: {source}; is STATE_DIR writable?", .path.display())]
+    Io { what: &'static str, path: PathBuf, source: std::io::Error },
+}
+
+/// Fails if the files in `state_dir` have a newer format. Otherwise marks them as having the
+/// current format.
+pub fn check_and_update(state_dir: &Path) -> Result<(), FormatError> {
+    let path = state_dir.join(FILE);
+    // Ignore a corrupt version file: the readers of the other files report anything that they
+    // cannot parse.
+    let found: Option<FormatMarker> =
+        files::read_json_if_intact(&path).map_err(|source| io_error("read", &path, source))?;
+    match found {
+        Some(marker) if marker.form > STATE_FORMAT => {
+            Err(FormatError::Newer { path, form: marker.form, writer: marker.weft })
+        }
+        Some(marker) if marker.form == STATE_FORMAT => Ok(()),
+        _ => {
+            let marker =
+                FormatMarker { form: STATE_FORMAT, weft: env!("CARGO_PKG_VERSION").to_owned() };
+            files::replace_json(&path, &marker).map_err(|source| io_error("write", &path, source))
+        }
+    }
+}
+
+fn io_error(what: &'static str, path: &Path, source: std::io::Error) -> FormatError {
+    FormatError::Io { what, path: path.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use weft_testkit::TempDir;
+
+    #[test]
+    fn only_a_newer_format_is_rejected_and_left_unchanged() {
+        let dir = TempDir::new();
+        let path = dir.join(FILE);
+        let read = || files::read_json::<FormatMarker>(&path).unwrap().unwrap();
+        check_and_update(&dir).unwrap();
+        assert_eq!(read().form, STATE_FORMAT);
+        for older in ["{", r#"{"form":0,"weft":"0.0.1"}"#] {
+            fs::write(&path, older).unwrap();
+            check_and_update(&dir).unwrap();
+            assert_eq!(read().form, STATE_FORMAT);
+        }
+        let newer = r#"{"form":2,"weft":"7.8.9","more":true}"#;
+        fs::write(&path, newer).unwrap();
+        let text = check_and_update(&dir).unwrap_err().to_string();
+        for part in ["form 2", "weft 7.8.9", "up to 1", path.to_str().unwrap()] {
+            assert!(text.contains(part), "{text}");
+        }
+        assert_eq!(fs::read_to_string(&path).unwrap(), newer);
+    }
+}

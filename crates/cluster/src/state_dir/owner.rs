@@ -1,0 +1,94 @@
+//! Records which node the state directory belongs to.
+//!
+//! The directory holds the node's key and blocks. Two nodes that start from copies of it, for
+//! example from a machine image of a running node, would allocate the same addresses without
+//! coordination. So the directory records the node's name, and a node with a different name does
+//! not start from it.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use weft_host::files;
+
+/// Name of the file in `STATE_DIR` that records which node the directory belongs to.
+pub const FILE: &str = "owner";
+
+/// Contents of the file that records which node `STATE_DIR` belongs to. Later releases may add
+/// fields.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Owner {
+    /// `NODE_NAME`.
+    node: String,
+}
+
+/// The reason why this node cannot use `STATE_DIR`.
+#[derive(Debug, thiserror::Error)]
+pub enum OwnerError {
+    #[error(
+        "{} is the state of node `{owner}`, and this node is `{name}`. Nothing was changed: two \
+         nodes with the same state would allocate the same addresses. If the directory was \
+         copied, for example with a machine image, move it away, and this node joins as a new \
+         one. If the node was renamed, either set NODE_NAME={owner}, or stop its pods, run \
+         `agent rmpeer {owner} --force` on another node, and move the directory away",
+        .dir.display()
+    )]
+    Other { dir: PathBuf, owner: String, name: String },
+    #[error("cannot {what} {}: {source}; is STATE_DIR writable?", .path.display())]
+    Io { what: &'static str, path: PathBuf, source: std::io::Error },
+}
+
+/// Fails if `state_dir` belongs to another node. Otherwise records this node as its owner.
+pub fn check_and_claim(state_dir: &Path, name: &str) -> Result<(), OwnerError> {
+    let path = state_dir.join(FILE);
+    // Ignore a corrupt owner file: the readers of the other files report any further corruption.
+    let found: Option<Owner> =
+        files::read_json_if_intact(&path).map_err(|source| io_error("read", &path, source))?;
+    match found {
+        Some(owner) if owner.node == name => Ok(()),
+        // Without a key, the directory has no identity that could be duplicated.
+        Some(owner) if state_dir.join("identity.key").exists() => Err(OwnerError::Other {
+            dir: state_dir.to_owned(),
+            owner: owner.node,
+            name: name.to_owned(),
+        }),
+        _ => {
+            let owner = Owner { node: name.to_owned() };
+            files::replace_json(&path, &owner).map_err(|source| io_error("write", &path, source))
+        }
+    }
+}
+
+fn io_error(what: &'static str, path: &Path, source: std::io::Error) -> OwnerError {
+    OwnerError::Io { what, path: path.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use weft_testkit::TempDir;
+
+    #[test]
+    fn a_copy_with_another_node_name_is_rejected_and_left_unchanged() {
+        let dir = TempDir::new();
+        let path = dir.join(FILE);
+        let read = || files::read_json::<Owner>(&path).unwrap().unwrap().node;
+        // No node has used the directory yet; a machine image may contain it.
+        check_and_claim(&dir, "a").unwrap();
+        check_and_claim(&dir, "b").unwrap();
+        assert_eq!(read(), "b");
+        fs::write(dir.join("identity.key"), "key").unwrap();
+        check_and_claim(&dir, "b").unwrap();
+        let text = check_and_claim(&dir, "c").unwrap_err().to_string();
+        for part in ["node `b`", "this node is `c`", "NODE_NAME=b", dir.to_str().unwrap()] {
+            assert!(text.contains(part), "{text}");
+        }
+        assert_eq!(read(), "b");
+        // If the owner is unknown, because an older version did not record it or the file is
+        // corrupt, this node claims the directory.
+        fs::write(&path, "{").unwrap();
+        check_and_claim(&dir, "c").unwrap();
+        assert_eq!(read(), "c");
+    }
+}

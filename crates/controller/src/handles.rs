@@ -1,0 +1,66 @@
+//! The handles that the controller's tasks use.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use weft_api::backend::StatusBackend;
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::IpamService;
+use weft_config::Config;
+use weft_health::Conditions;
+use weft_health::restart::RestartRequests;
+use weft_host::collections::CollectTree;
+use weft_kube::departed::Member;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::PeerNet;
+use weft_overlay::membership::Membership;
+use weft_overlay::probe::driver::ProbeDriver;
+use weft_proto::id::NodeId;
+
+use crate::context::KubeContext;
+
+/// Keeps the Kubernetes objects of this node and of the cluster in line with the state of weft.
+pub struct Controller {
+    /// The agent's configuration.
+    pub config: Arc<Config>,
+    /// This node's ID.
+    pub me: NodeId,
+    /// When this run of the agent started.
+    pub started: Instant,
+    /// This node's underlay addresses.
+    pub underlay: Vec<IpAddr>,
+    /// The connections to the other agents.
+    pub mesh: MeshHandle,
+    /// This node's replica of the ledger.
+    pub consensus: ConsensusHandle,
+    /// This node's leases.
+    pub ipam: Arc<IpamService>,
+    /// Receives the conditions that this part of the agent raises.
+    pub conditions: Arc<Conditions>,
+    /// Requests a restart of the agent.
+    pub restart: RestartRequests,
+    /// This node's status and readiness.
+    pub status: Arc<dyn StatusBackend>,
+    /// Probes other nodes through the tunnel.
+    pub probes: Arc<ProbeDriver>,
+    /// Removes lost nodes from the cluster.
+    pub membership: Arc<Membership>,
+    /// The connection to the API server.
+    pub context: Arc<KubeContext>,
+}
+
+impl Controller {
+    pub(crate) fn is_voter(&self) -> bool {
+        matches!(self.consensus.role(), "leader" | "voter")
+    }
+
+    pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
+        let view = self.mesh.view();
+        let ledger = self.consensus.ledger();
+        let member =
+            |name: &str, node| Member { name: name.to_owned(), alive: view.is_alive(node) };
+        ledger.members().map(|(node, m)| (node, member(&m.name, node))).collect_tree()
+    }
+}

@@ -1,0 +1,46 @@
+//! Kubernetes integration: the settings that this node takes from the API server, and the state
+//! that it publishes there.
+//!
+//! [`PendingBoot`] runs before the mesh starts, and blocks only if no earlier run has left usable
+//! state. [`Controller`] runs the background tasks.
+
+mod apiserver_fallback;
+mod boot;
+mod conditions;
+mod context;
+pub mod departures;
+mod handles;
+mod missing_agents;
+mod node_lifetimes;
+mod own_node;
+pub mod pod_cidr;
+pub mod publish_events;
+mod recovery;
+mod round;
+mod unread_cni_config;
+
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use weft_host::pending_tasks::PendingTasks;
+use weft_kube::proxy;
+
+pub use boot::{BootParams, HostChecks, PendingBoot, boot_as_observer, service_conflict};
+pub use conditions::access_denied;
+pub use context::{BootstrapClaim, KubeContext};
+pub use handles::Controller;
+
+/// Adds the controller's tasks to `tasks`.
+pub fn add_tasks(controller: Controller, tasks: &mut PendingTasks) {
+    let controller = Arc::new(controller);
+    tasks.add(round::run(controller.clone()));
+    tasks.add(departures::run(controller.clone()));
+    tasks.add(missing_agents::run(controller.clone()));
+    tasks.add(publish_events::run(controller));
+}
+
+/// Returns why Services would not work for pods in `range` if it were added to the existing
+/// `ranges`.
+pub async fn kube_proxy_conflict(ranges: &[IpNet], range: IpNet) -> Option<String> {
+    conditions::added_cidr_mismatch(&proxy::fetch_cluster_cidrs().await?, ranges, range)
+}

@@ -1,0 +1,90 @@
+//! `agent policy explain`: resolves a service or host port to its endpoints, because network
+//! policies apply to the endpoints.
+
+use std::net::SocketAddr;
+
+use weft_cluster::leases::BackendError;
+use weft_host::text::{join_first, pluralize};
+use weft_kube::service_backends::Frontend;
+use weft_policy::explain::{Endpoint, ExplainQuery, Explanation, PortSpec, Reason};
+
+use crate::Diagnostics;
+use crate::destination::{Destination, Query, node_of, resolve};
+
+const MAX_LISTED_ENDPOINTS: usize = 4;
+
+/// Explains which network policies allow or deny a connection. For a service, returns the
+/// explanation of its worst endpoint.
+pub(crate) async fn explain(
+    diagnostics: &Diagnostics,
+    question: ExplainQuery,
+) -> Result<Explanation, BackendError> {
+    diagnostics.policy.catch_up().await;
+    let direct = diagnostics.policy.explain_policy(question.clone()).await?;
+    let Endpoint::Address(address) = question.to else { return Ok(direct) };
+    let to = SocketAddr::new(address, direct.port);
+    let client_node = node_of(diagnostics, direct.egress.address);
+    let query = Query { to, protocol: direct.protocol.clone(), client_node };
+    let (name, frontend, backends) = match resolve(diagnostics, query).await {
+        Destination::Direct => return Ok(direct),
+        Destination::Unknown(why) => return Ok(mark_unknown(direct, why)),
+        Destination::Translated { name, frontend, backends } => (name, frontend, backends),
+    };
+    let mut endpoints = Vec::new();
+    for backend in &backends {
+        let (to, port) = (Endpoint::Address(backend.address.ip()), backend.address.port());
+        let question = ExplainQuery { to, port: PortSpec::Number(port), ..question.clone() };
+        let endpoint = diagnostics.policy.explain_policy(question).await?;
+        let keeps_source = frontend == Frontend::ClusterIp;
+        endpoints.push(if keeps_source { endpoint } else { account_for_snat(endpoint, &direct) });
+    }
+    let is_denied = |endpoint: &&Explanation| !endpoint.allowed && !endpoint.unknown;
+    let denied: Vec<String> = endpoints.iter().filter(is_denied).map(endpoint_name).collect();
+    let worst = endpoints.into_iter().min_by_key(|endpoint| (endpoint.allowed, endpoint.unknown));
+    let Some(mut worst) = worst else {
+        let why = format!("{to} is {name}, which has no ready endpoint for this client and port");
+        return Ok(mark_unknown(direct, why));
+    };
+    let mut note = format!("{to} is {name}, with {}", pluralize(backends.len(), "endpoint"));
+    if !denied.is_empty() {
+        let names = join_first(denied.iter(), MAX_LISTED_ENDPOINTS);
+        note = format!("{note}; policy denies {} of them: {names}", denied.len());
+    }
+    worst.notes.insert(0, note);
+    Ok(worst)
+}
+
+fn endpoint_name(Explanation { ingress, .. }: &Explanation) -> String {
+    ingress.pod.as_ref().map_or_else(|| ingress.address.to_string(), ToString::to_string)
+}
+
+fn mark_unknown(mut explanation: Explanation, why: String) -> Explanation {
+    (explanation.allowed, explanation.unknown) = (false, true);
+    explanation.notes.push(why);
+    explanation
+}
+
+/// Keeps the policy verdict for a service endpoint only if it does not depend on which node
+/// performs NAT.
+///
+/// If another node does the DNAT, egress rules see the original destination, as in `direct`. If a
+/// node applies SNAT, ingress rules see that node instead of the client.
+fn account_for_snat(endpoint: Explanation, direct: &Explanation) -> Explanation {
+    if !endpoint.egress.allowed && !direct.egress.allowed {
+        return endpoint;
+    }
+    if endpoint.egress.allowed != direct.egress.allowed {
+        let why = format!(
+            "egress rules see either the endpoint or {}, depending on which node does the DNAT, \
+             and allow only one of them",
+            direct.ingress.address
+        );
+        return mark_unknown(endpoint, why);
+    }
+    if matches!(endpoint.ingress.reason, Reason::NotSelected | Reason::NoPod | Reason::OwnNode) {
+        return endpoint;
+    }
+    let why = "because of SNAT, ingress rules may see a node's address instead of the client's: \
+               connect, then run `agent flows --all --refused`";
+    mark_unknown(endpoint, why.to_owned())
+}

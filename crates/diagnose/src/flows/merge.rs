@@ -1,0 +1,45 @@
+//! Merges the flows of several nodes, so that each connection is listed once.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weft_proto::api::flows::Flow;
+
+type FlowKey = (Option<IpAddr>, Option<IpAddr>, Option<u16>, String);
+
+pub(crate) fn flow_key(flow: &Flow) -> FlowKey {
+    (flow.from.address, flow.to.address, flow.to.port, flow.protocol.clone())
+}
+
+/// Deduplicates and sorts flows: denied flows first (most recent on top), then failing flows, then
+/// the rest by traffic.
+pub(crate) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
+    // The client's node is the one that knows the client's name. Only that node knows which service
+    // the client connected to.
+    let at_client = |flow: &Flow| flow.from.name.is_some() || flow.service.is_some();
+    // For each flow key: the node whose counters are used, and whether any node denied the flow.
+    let mut seen: BTreeMap<FlowKey, (Option<String>, bool)> = BTreeMap::new();
+    for flow in &flows {
+        let (node, denied) = seen.entry(flow_key(flow)).or_default();
+        if flow.refused.is_some() {
+            *denied = true;
+        } else if node.is_none() || at_client(flow) {
+            *node = Some(flow.node.clone());
+        }
+    }
+    flows.retain(|flow| {
+        let (node, denied) = &seen[&flow_key(flow)];
+        let is_sum = flow.from.address.is_none() || flow.to.address.is_none();
+        // A flow that the server's node denies appears as unanswered on the client's node.
+        let counts = node.as_ref() == Some(&flow.node) && (flow.answered || !denied);
+        flow.refused.is_some() || is_sum || counts
+    });
+    let mut sorted = BTreeMap::new();
+    for (index, flow) in flows.into_iter().enumerate() {
+        let ago = (flow.refused.is_none(), flow.refused.as_ref().map(|denial| denial.ago_s));
+        let rate = flow.bytes_per_second.iter().sum::<f64>() as u64;
+        let bytes = flow.bytes[0].saturating_add(flow.bytes[1]);
+        sorted.insert((ago, !flow.is_failing(), !rate, !bytes, index), flow);
+    }
+    sorted.into_values().collect()
+}

@@ -1,0 +1,180 @@
+//! The agent side of the diagnostic commands, of `agent flows` ([`flows`]) and of the web UI
+//! ([`ui`]).
+//!
+//! ```text
+//! command ──POST /v1/diagnose──► its agent ──mesh──► the other agents
+//! ```
+//! The command drives the steps and evaluates the results; its agent only relays the requests. An
+//! agent therefore holds state only for work in progress on its own node, and that state expires on
+//! its own.
+
+pub mod capture;
+pub mod destination;
+mod explain;
+pub mod flows;
+#[doc(hidden)]
+pub mod inspect;
+mod kernel;
+mod locate;
+mod relay;
+pub mod report;
+mod tap;
+pub mod test;
+pub mod trace;
+pub mod ui;
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use weft_api::backend::{DiagnosticsBackend, StatusBackend};
+use weft_api::messages::{NodeReply, RelayRequest};
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::{BackendError, IpamService};
+use weft_config::Config;
+use weft_dataplane::DataplaneHandle;
+use weft_host::machine;
+use weft_kube::Kube;
+use weft_mesh::MeshHandle;
+use weft_overlay::addresses::OverlayAddresses;
+use weft_pods::policy_feed::NetworkPolicy;
+use weft_policy::explain::{ExplainQuery, Explanation};
+use weft_proto::id::NodeId;
+
+pub use locate::LocateResult;
+pub use relay::serve;
+
+/// One step of a diagnostic command, executed on one node. New fields need a default value; a
+/// change of meaning needs a new variant.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// The response is a [`test::Participant`].
+    TestBegin(u64),
+    /// The response is a [`test::SendResults`].
+    TestSend(test::Plan),
+    /// The response is a [`test::Arrivals`].
+    TestEnd(u64),
+    /// The response is a [`report::Files`].
+    Report { names: bool },
+    /// Looks up a pod name or an address. The response is a list of [`LocateResult`].
+    Locate(String),
+    /// The response is a [`destination::Destination`].
+    Resolve(destination::Query),
+    /// The response is the address and port of the pod that has this host port, if any.
+    HostPort(destination::Query),
+    /// The response is a [`trace::Hop`].
+    TraceHop(trace::Flow),
+    /// Watches the flow for the given number of seconds. The response is a list of [`trace::Step`].
+    TraceWatch(trace::Flow, u8),
+    /// The response is true if the capture includes payloads, false if it has only headers.
+    CaptureBegin(capture::CaptureSpec),
+    /// The response is a [`capture::Packets`].
+    CaptureFetch { id: u64, last: bool },
+}
+
+/// The node on which the operator runs the diagnostic command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Requester {
+    ThisNode,
+    Node(NodeId),
+}
+
+impl fmt::Display for Requester {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ThisNode => f.write_str("this node"),
+            Self::Node(node) => write!(f, "node {node}"),
+        }
+    }
+}
+
+/// Runs the steps of the diagnostic commands on this node, and relays them to other nodes.
+pub struct Diagnostics {
+    /// The agent's configuration.
+    pub config: Arc<Config>,
+    /// The connections to the other agents.
+    pub mesh: MeshHandle,
+    /// This node's replica of the ledger.
+    pub consensus: ConsensusHandle,
+    /// This node's leases.
+    pub ipam: Arc<IpamService>,
+    /// Programs and reads this node's kernel.
+    pub dataplane: DataplaneHandle,
+    /// The client for the API server, if this node is in Kubernetes.
+    pub kube: Option<Kube>,
+    /// This node's status and readiness.
+    pub status: Arc<dyn StatusBackend>,
+    /// The overlay addresses of all members.
+    pub addresses: Arc<OverlayAddresses>,
+    /// Explains the decisions of network policy.
+    pub policy: Arc<NetworkPolicy>,
+    /// The commands in progress.
+    pub sessions: Sessions,
+}
+
+impl DiagnosticsBackend for Diagnostics {
+    fn diagnose(
+        &self,
+        request: RelayRequest,
+    ) -> BoxFuture<'_, Result<Vec<NodeReply>, BackendError>> {
+        Box::pin(relay::relay(self, request))
+    }
+
+    fn explain(&self, query: ExplainQuery) -> BoxFuture<'_, Result<Explanation, BackendError>> {
+        Box::pin(explain::explain(self, query))
+    }
+}
+
+/// The diagnostic work in progress on this node.
+#[derive(Default)]
+pub struct Sessions {
+    tests: test::Runs,
+    captures: capture::Captures,
+    taps: tap::Taps,
+    /// Held while kernel state is being dumped.
+    kernel_read_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Runs blocking kernel reads one at a time. Dumping the rules of a large cluster takes seconds,
+/// and consensus needs the same small thread pool.
+async fn read_kernel<T: Send + 'static>(
+    diagnostics: &Diagnostics,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    let guard = Arc::clone(&diagnostics.sessions.kernel_read_lock).lock_owned().await;
+    let work = move || {
+        let _guard = guard;
+        work()
+    };
+    machine::blocking(work).await.map_err(|error| error.to_string())
+}
+
+/// Executes a step on this node. The error is a message for the operator.
+async fn execute(
+    diagnostics: &Diagnostics,
+    request: Request,
+    requester: Requester,
+) -> Result<Value, String> {
+    fn json(answer: &impl Serialize) -> Result<Value, String> {
+        serde_json::to_value(answer).map_err(|error| error.to_string())
+    }
+    let sessions = &diagnostics.sessions;
+    match request {
+        Request::TestBegin(run) => json(&test::begin(diagnostics, run).await?),
+        Request::TestSend(plan) => json(&test::send(diagnostics, &plan).await?),
+        Request::TestEnd(run) => json(&sessions.tests.end(run)?),
+        Request::Report { names } => json(&report::gather(diagnostics, names).await?),
+        Request::Locate(name) => json(&locate::locate(diagnostics, &name)),
+        Request::Resolve(query) => json(&destination::resolve(diagnostics, query).await),
+        Request::HostPort(query) => json(&destination::host_port(diagnostics, &query)),
+        Request::TraceHop(flow) => json(&trace::trace_hop(diagnostics, flow).await?),
+        Request::TraceWatch(flow, seconds) => {
+            json(&trace::watch(diagnostics, flow, seconds).await?)
+        }
+        Request::CaptureBegin(spec) => json(&capture::begin(diagnostics, spec, requester).await?),
+        Request::CaptureFetch { id, last } => json(&sessions.captures.fetch(id, last, requester)?),
+    }
+}

@@ -1,0 +1,55 @@
+//! Finds the node that hosts a pod or has an address.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::api::LeaseInfo;
+
+use crate::Diagnostics;
+
+/// A pod on a node, or the node itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocateResult {
+    /// `namespace/name`, or the container ID if there is no pod name. `None` for the node itself.
+    pub pod: Option<String>,
+    pub addresses: Vec<IpAddr>,
+}
+
+/// Returns the pods on this node that have this name or address, or the node itself if the address
+/// is its own.
+pub(crate) fn locate(diagnostics: &Diagnostics, name: &str) -> Vec<LocateResult> {
+    let address = name.parse::<IpAddr>().ok();
+    let own = diagnostics.ipam.own_addresses();
+    if address
+        .is_some_and(|ip| own.contains(&ip) || diagnostics.dataplane.addresses().contains(&ip))
+    {
+        return vec![LocateResult { pod: None, addresses: address.into_iter().collect() }];
+    }
+    let mut found: Vec<LocateResult> = Vec::new();
+    for lease in
+        diagnostics.ipam.leases().into_iter().filter(|lease| lease_matches(lease, name, address))
+    {
+        let pod = Some(lease.pod.unwrap_or(lease.key.container_id));
+        // If a pod has several interfaces, use the first. The others can be selected by address.
+        if !found.iter().any(|other| other.pod == pod) {
+            found.push(LocateResult {
+                pod,
+                addresses: address.map_or(lease.addresses, |ip| vec![ip]),
+            });
+        }
+    }
+    found
+}
+
+fn lease_matches(lease: &LeaseInfo, name: &str, address: Option<IpAddr>) -> bool {
+    let pod = lease.pod.as_deref().unwrap_or(&lease.key.container_id);
+    let named = pod == name || pod.split_once('/').is_some_and(|(_, short)| short == name);
+    !lease.host_ifname.is_empty()
+        && (named || address.is_some_and(|ip| lease.addresses.contains(&ip)))
+}
+
+/// Returns the host-side veth of the local pod that has this address.
+pub(crate) fn host_veth(diagnostics: &Diagnostics, address: IpAddr) -> Option<String> {
+    let lease = diagnostics.ipam.holder(address).and_then(|key| diagnostics.ipam.lease(&key))?;
+    Some(lease.host_ifname).filter(|device| !device.is_empty())
+}

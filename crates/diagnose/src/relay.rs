@@ -1,0 +1,150 @@
+//! Relays diagnostic requests to other nodes, and serves their requests.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use weft_api::messages::{NodeReply, RelayRequest, StepError};
+use weft_cluster::leases::BackendError;
+use weft_host::collections::CollectTree;
+use weft_mesh::net::{CallError, Service};
+use weft_overlay::query::{QueryError, other_nodes, query_all, read_json, require_key};
+use weft_overlay::short_name;
+use weft_proto::frame::{Frame, Message};
+use weft_proto::id::NodeId;
+use weft_proto::wire::v1::{DiagnoseQuery, DiagnoseReply, Failure};
+
+use crate::{Diagnostics, Requester};
+
+/// Upper limit on the time that one node gets for a step of a diagnostic command.
+const MAX_STEP_TIMEOUT: Duration = Duration::from_secs(35);
+/// Maximum number of requests from other nodes that are served concurrently.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
+
+/// Executes a step of a diagnostic command on the requested nodes, which may include this one.
+/// Returns their replies, sorted by node name.
+pub(crate) async fn relay(
+    diagnostics: &Diagnostics,
+    order: RelayRequest,
+) -> Result<Vec<NodeReply>, BackendError> {
+    let RelayRequest { nodes: named, request, timeout_ms } = order;
+    let (own, mut nodes) = (
+        &diagnostics.config.node_name,
+        other_nodes(&diagnostics.consensus.ledger(), &diagnostics.mesh),
+    );
+    let expand = |name: &String| short_name::expand(name, nodes.values().chain([own])).cloned();
+    let named: Result<Vec<String>, String> = named.iter().map(expand).collect();
+    let named = named.map_err(BackendError::NotFound)?;
+    let is_selected = |name: &String| named.is_empty() || named.contains(name);
+    nodes.retain(|_, name| is_selected(name));
+    let ids: BTreeMap<String, NodeId> =
+        nodes.iter().map(|(id, name)| (name.clone(), *id)).collect_tree();
+
+    let message = DiagnoseQuery { json: request.to_string().into_bytes() };
+    let step = serde_json::from_slice(&message.json)
+        .map_err(|error| BackendError::BadRequest(format!("request: {error}")))?;
+    Frame::new(&message).map_err(|error| BackendError::BadRequest(format!("request: {error}")))?;
+    let local = async {
+        if !is_selected(own) {
+            return None;
+        }
+        let answer = super::execute(diagnostics, step, Requester::ThisNode)
+            .await
+            .map_err(StepError::Rejected);
+        Some(NodeReply { node: own.clone(), overlay: diagnostics.ipam.own_addresses(), answer })
+    };
+    let timeout = Duration::from_millis(timeout_ms).min(MAX_STEP_TIMEOUT);
+    let (local, response) =
+        tokio::join!(local, query_all(&diagnostics.mesh, nodes, &message, timeout));
+
+    let replies = response.into_iter().map(|response| NodeReply {
+        overlay: ids
+            .get(&response.name)
+            .map(|id| diagnostics.addresses.overlay_of(*id))
+            .unwrap_or_default(),
+        answer: response.result.map_or(Err(StepError::NoResponse), parse_response),
+        node: response.name,
+    });
+    // A node that has lost its disk is temporarily a member twice. Prefer the member that responds.
+    let mut by_name = BTreeMap::<String, NodeReply>::new();
+    for reply in replies.chain(local) {
+        if by_name.get(&reply.node).is_none_or(|other| other.answer.is_err()) {
+            by_name.insert(reply.node.clone(), reply);
+        }
+    }
+    Ok(by_name.into_values().collect())
+}
+
+fn parse_response(response: Result<Frame, CallError>) -> Result<Value, StepError> {
+    if let Err(CallError::Unreachable { .. } | CallError::Timeout { .. }) = response {
+        return Err(StepError::NoResponse);
+    }
+    read_json(response, |reply: DiagnoseReply| reply.json).map_err(|why| match why {
+        QueryError::OlderVersion => StepError::Unsupported,
+        QueryError::Failed(why) => StepError::Rejected(why),
+    })
+}
+
+/// Registers the mesh service that executes requests from other nodes.
+pub fn serve(diagnostics: &Arc<Diagnostics>) {
+    let steps = DiagnoseService {
+        diagnostics: Arc::downgrade(diagnostics),
+        permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+    };
+    diagnostics.mesh.register(&[DiagnoseQuery::KIND], &(Arc::new(steps) as Arc<dyn Service>));
+}
+
+struct DiagnoseService {
+    /// Weak to avoid a reference cycle: `Diagnostics` owns the mesh, which owns this service.
+    diagnostics: Weak<Diagnostics>,
+    permits: Semaphore,
+}
+
+impl DiagnoseService {
+    async fn handle_request(&self, from: NodeId, request: Frame) -> Result<Option<Frame>, Failure> {
+        let failure = |code, why: &str| Failure { code, message: why.to_owned() };
+        let diagnostics = self
+            .diagnostics
+            .upgrade()
+            .ok_or_else(|| failure(Failure::INTERNAL, "its agent is shutting down"))?;
+        require_key(&diagnostics.mesh)?;
+        let _permit = self.permits.try_acquire().map_err(|_| {
+            failure(Failure::BUSY, "it is busy with other diagnostic commands: try again")
+        })?;
+        let DiagnoseQuery { json } = request.decode()?;
+        let step = serde_json::from_slice(&json)
+            .map_err(|_| failure(Failure::UNKNOWN_KIND, "unsupported diagnostic request"))?;
+        let answer = super::execute(&diagnostics, step, Requester::Node(from)).await;
+        let answer = answer.map_err(|why| failure(Failure::BAD_REQUEST, &why))?;
+        Ok(Some(Frame::new(&DiagnoseReply { json: answer.to_string().into_bytes() })?))
+    }
+}
+
+impl Service for DiagnoseService {
+    fn handle(
+        &self,
+        from: NodeId,
+        request: Frame,
+    ) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
+        Box::pin(self.handle_request(from, request))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unsupported_request_is_not_reported_as_no_response() {
+        let rejected =
+            |code| parse_response(Err(CallError::Rejected(Failure { code, message: "no".into() })));
+        assert_eq!(rejected(Failure::UNKNOWN_KIND), Err(StepError::Unsupported));
+        assert_eq!(rejected(Failure::BUSY), Err(StepError::Rejected("no".into())));
+        let late = CallError::Timeout { node: NodeId([1; 16]), after: MAX_STEP_TIMEOUT };
+        assert_eq!(parse_response(Err(late)), Err(StepError::NoResponse));
+        assert_eq!(DiagnoseQuery::LIMIT, weft_proto::wire::limit_of(u16::MAX));
+    }
+}

@@ -1,0 +1,99 @@
+//! Sends one DNS query over UDP, which pods also try first (RFC 1035, section 4.1). Only the
+//! response header is parsed.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Instant;
+
+use tokio::net::UdpSocket;
+use weft_overlay::connect::{CONNECT_TIMEOUT, Outcome, elapsed_micros, source_address};
+
+const MAX_ATTEMPTS: u32 = 3;
+
+/// Encodes a recursive query for a name's A record, without the leading transaction ID.
+pub fn encode_query(name: &str) -> Result<Vec<u8>, String> {
+    let mut bytes = vec![1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.strip_suffix('.').unwrap_or(name).split('.') {
+        let plain = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
+        let length = u8::try_from(label.len()).ok().filter(|length| (1..=63).contains(length));
+        let length = length.filter(|_| plain && name.len() <= 253);
+        bytes.push(
+            length.ok_or("a DNS name is expected, such as kubernetes.default.svc.cluster.local")?,
+        );
+        bytes.extend(label.as_bytes());
+    }
+    // Type A, class IN. A name that has only an IPv6 address also gets a NOERROR response.
+    bytes.extend([0, 0, 1, 0, 1]);
+    Ok(bytes)
+}
+
+/// Parses a response header. Returns `None` if it is not a response to the query with this `id`.
+pub(crate) fn parse_response(response: &[u8], id: [u8; 2], rtt_us: u32) -> Option<Outcome> {
+    let [flags, code] = *response.strip_prefix(&id)?.first_chunk()?;
+    let failed = |why: &str| Outcome::Failed(why.to_owned());
+    (flags & 0x80 != 0).then(|| match code & 0x0f {
+        0 => Outcome::Open(rtt_us),
+        2 => failed("the server returned SERVFAIL"),
+        3 => failed("the server does not know the name (NXDOMAIN)"),
+        5 => failed("the server returned REFUSED"),
+        other => failed(&format!("the server returned response code {other}")),
+    })
+}
+
+/// Queries a server from one of the node's `own` overlay addresses.
+pub(super) async fn query_server(own: &[IpAddr], server: SocketAddr, query: &[u8]) -> Outcome {
+    let any =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let from: IpAddr = source_address(own, server.ip()).unwrap_or(any);
+    exchange(from, server, query).await.unwrap_or_else(|error| Outcome::Failed(error.to_string()))
+}
+
+async fn exchange(from: IpAddr, server: SocketAddr, query: &[u8]) -> io::Result<Outcome> {
+    let socket = UdpSocket::from_std({
+        let socket = std::net::UdpSocket::bind((from, 0))?;
+        socket.connect(server)?;
+        socket.set_nonblocking(true)?;
+        socket
+    })?;
+    let (id, start, mut response) = (rand::random::<[u8; 2]>(), Instant::now(), [0; 12]);
+    for _ in 0..MAX_ATTEMPTS {
+        socket.send(&[&id, query].concat()).await?;
+        if let Ok(length) =
+            tokio::time::timeout(CONNECT_TIMEOUT / MAX_ATTEMPTS, socket.recv(&mut response)).await
+            && let Some(outcome) = parse_response(&response[..length?], id, elapsed_micros(start))
+        {
+            return Ok(outcome);
+        }
+    }
+    Ok(Outcome::TimedOut)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queries_are_encoded_per_rfc_1035() {
+        assert_eq!(
+            encode_query("a.bc.").unwrap(),
+            b"\x01\0\0\x01\0\0\0\0\0\0\x01a\x02bc\0\0\x01\0\x01"
+        );
+        for bad in ["", "a..b", "a b", &"x".repeat(64), &"x.".repeat(130)] {
+            assert!(encode_query(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_a_matching_response_is_accepted() {
+        assert_eq!(parse_response(&[1, 2, 0x81, 0x80], [1, 2], 5), Some(Outcome::Open(5)));
+        assert!(
+            parse_response(&[1, 2, 0x81, 0x83], [1, 2], 5)
+                .unwrap()
+                .to_string()
+                .contains("NXDOMAIN")
+        );
+        for other in [&[1, 3, 0x81, 0x80][..], &[1, 2, 1, 0], &[1, 2, 0x81], &[]] {
+            assert_eq!(parse_response(other, [1, 2], 5), None);
+        }
+    }
+}

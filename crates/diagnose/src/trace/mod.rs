@@ -1,0 +1,235 @@
+//! `agent trace`, on each node along the path: predicts what the node's kernel and network policies
+//! would do with a packet.
+
+pub(crate) mod watch;
+
+use std::net::{IpAddr, SocketAddr};
+
+use nix::libc::{EHOSTUNREACH, EINVAL};
+use serde::{Deserialize, Serialize};
+use weft_mesh::net::PeerNet;
+use weft_netlink::socket::NetlinkError;
+use weft_overlay::connect::{self, Outcome};
+use weft_policy::explain::{Endpoint, ExplainQuery};
+use weft_policy::state::Protocol;
+use weft_proto::names::VXLAN;
+
+use crate::kernel::routing::{Link, RouteLookup, Routing};
+use crate::{Diagnostics, locate};
+
+pub use watch::MAX_WATCH_SECONDS;
+pub(crate) use watch::watch;
+
+/// Describes the first packet of a connection.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Flow {
+    pub from: IpAddr,
+    pub to: IpAddr,
+    /// IP protocol number: 6 (TCP), 17 (UDP) or 132 (SCTP).
+    pub protocol: u8,
+    pub port: u16,
+}
+
+/// One processing step of the packet, or one measurement.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Step {
+    /// `device`, `policy`, `route`, `path`, `port`, `service` or `seen`.
+    pub step: String,
+    /// False if the step blocks the packet.
+    pub passes: bool,
+    /// True if the step could not be evaluated, so it may block the packet despite `passes`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unknown: bool,
+    pub message: String,
+    /// The new destination, if this step applies DNAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "becomes")]
+    pub dnat_to: Option<SocketAddr>,
+}
+
+impl Step {
+    pub fn new(step: &str, passes: bool, message: String) -> Self {
+        Self { step: step.to_owned(), passes, unknown: false, message, dnat_to: None }
+    }
+
+    /// Creates a step that could not be evaluated.
+    pub fn unknown(step: &str, message: String) -> Self {
+        Self { unknown: true, ..Self::new(step, true, message) }
+    }
+}
+
+/// How one node handles the packet.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Hop {
+    pub steps: Vec<Step>,
+    /// The node that the packet is forwarded to.
+    pub next: Option<String>,
+    /// True if the destination is outside the pod CIDR and is not an address of this node.
+    #[serde(rename = "leaves")]
+    pub leaves_overlay: bool,
+}
+
+/// The links and routes that the kernel has for a flow.
+struct KernelLookup {
+    from: Option<Link>,
+    to: Option<Link>,
+    route: Result<RouteLookup, NetlinkError>,
+    /// The route of the reply, if a pod on this node sends it.
+    reply_route: Option<Result<RouteLookup, NetlinkError>>,
+}
+
+/// Looks up the links and routes for a flow. `devices` are the host-side veths of the source and
+/// destination pods, if they are on this node.
+fn lookup_flow(
+    flow: Flow,
+    devices: &[Option<String>; 2],
+    is_own: bool,
+) -> Result<KernelLookup, NetlinkError> {
+    let mut routing = Routing::open()?;
+    let link = |name: &str| routing.link(name).map(|(index, link)| (index, link.clone()));
+    let missing = |name: &String| (0, Link::missing(name));
+    let [from, to] = devices
+        .each_ref()
+        .map(|name| name.as_ref().map(|name| link(name).unwrap_or_else(|| missing(name))));
+    let iif = from.as_ref().map(|(index, _)| *index).or(link(VXLAN).map(|(index, _)| index));
+    let back = to.as_ref().filter(|(index, _)| *index != 0 && !is_own);
+    Ok(KernelLookup {
+        route: routing.lookup(flow.from, iif.filter(|index| *index != 0 && !is_own), flow.to),
+        reply_route: back.map(|(index, _)| routing.lookup(flow.to, Some(*index), flow.from)),
+        from: from.map(|(_, link)| link),
+        to: to.map(|(_, link)| link),
+    })
+}
+
+fn route_step(prefix: &str, to: IpAddr, lookup: &Result<RouteLookup, NetlinkError>) -> Step {
+    let why = match lookup {
+        Ok(lookup) => return Step::new("route", true, format!("{prefix}{}", lookup.route)),
+        Err(why) if why.errno == EHOSTUNREACH => {
+            "no pod has this address, or the node does not forward"
+        }
+        Err(why) if why.errno == EINVAL => {
+            "no node owns this address, or rp_filter rejects the source address"
+        }
+        Err(_) => "run `agent status` on that node for a possible cause",
+    };
+    let error = lookup.as_ref().err().map(ToString::to_string).unwrap_or_default();
+    Step::new("route", false, format!("{prefix}no route to {to} ({error}): {why}"))
+}
+
+fn device_step(link: &Link) -> Step {
+    Step::new("device", link.is_up, link.to_string())
+}
+
+/// Evaluates the policies that this node enforces for one direction, `egress` or `ingress`.
+async fn policy_step(diagnostics: &Diagnostics, flow: Flow, direction: &str) -> Step {
+    let step = |passes, message| Step::new("policy", passes, message);
+    if !diagnostics.policy.is_enforced() {
+        return step(true, format!("{direction}: this node enforces no network policy"));
+    }
+    let protocol = match flow.protocol {
+        17 => Protocol::Udp,
+        132 => Protocol::Sctp,
+        _ => Protocol::Tcp,
+    };
+    let question = ExplainQuery::new(
+        Endpoint::Address(flow.from),
+        Endpoint::Address(flow.to),
+        protocol,
+        flow.port,
+    );
+
+    diagnostics.policy.catch_up().await;
+    match diagnostics.policy.explain_policy(question).await {
+        Ok(explanation) => {
+            let side =
+                if direction == "egress" { &explanation.egress } else { &explanation.ingress };
+            // Take this direction's line from the `agent policy explain` output, and the lines
+            // indented below it.
+            let text = explanation.to_string();
+            let mut lines =
+                text.lines().skip_while(|line| !line.starts_with(&format!("  {direction} ")));
+            let first = lines.next().into_iter();
+            let lines = first.chain(lines.take_while(|line| line.starts_with("   ")));
+            let lines: Vec<String> =
+                lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+            let notes = if side.allowed { &[][..] } else { &explanation.notes };
+            step(side.allowed, [&lines[..], notes].concat().join("; "))
+        }
+        Err(why) => Step::unknown("policy", format!("{direction} could not be evaluated: {why}")),
+    }
+}
+
+/// Tests the destination port by connecting from the pod's own node, which network policy always
+/// allows.
+async fn port_step(diagnostics: &Diagnostics, flow: Flow) -> Step {
+    let to = SocketAddr::new(flow.to, flow.port);
+    let outcome =
+        connect::try_tcp(&diagnostics.ipam.own_addresses(), to, connect::CONNECT_TIMEOUT).await;
+    let message = match &outcome {
+        Outcome::Open(_) => {
+            format!("TCP {} is open: tested from the pod's node, {outcome}", flow.port)
+        }
+        Outcome::Closed(_) => {
+            format!(
+                "nothing listens at {to}: check the port, and that the server is not bound to loopback"
+            )
+        }
+        _ => format!("{to} does not answer its own node: {outcome}"),
+    };
+    Step::new("port", matches!(outcome, Outcome::Open(_)), message)
+}
+
+/// Traces the packet through this node.
+pub(crate) async fn trace_hop(diagnostics: &Diagnostics, flow: Flow) -> Result<Hop, String> {
+    if flow.from.is_ipv4() != flow.to.is_ipv4() {
+        return Err("the two addresses are of different families".to_owned());
+    }
+    let devices = [flow.from, flow.to].map(|address| locate::host_veth(diagnostics, address));
+    let is_own = diagnostics.ipam.own_addresses().contains(&flow.from)
+        || diagnostics.dataplane.addresses().contains(&flow.from);
+    let kernel =
+        super::read_kernel(diagnostics, move || lookup_flow(flow, &devices, is_own)).await?;
+    let kernel = kernel.map_err(|why| format!("cannot query its kernel: {why}"))?;
+
+    let mut hop = Hop::default();
+    if let Some(link) = &kernel.from {
+        hop.steps.extend([device_step(link), policy_step(diagnostics, flow, "egress").await]);
+    }
+    hop.steps.push(route_step("", flow.to, &kernel.route));
+    let Ok(lookup) = &kernel.route else { return Ok(hop) };
+    if let Some(link) = &kernel.to {
+        if lookup.device != link.name {
+            let message = format!(
+                "the route leads to {}, but the pod is behind {}",
+                lookup.device, link.name
+            );
+            hop.steps.push(Step::new("route", false, message));
+        }
+        hop.steps.extend([policy_step(diagnostics, flow, "ingress").await, device_step(link)]);
+        if flow.protocol == 6 {
+            hop.steps.push(port_step(diagnostics, flow).await);
+        }
+        hop.steps
+            .extend(kernel.reply_route.iter().map(|back| route_step("back: ", flow.from, back)));
+    } else if !lookup.is_local {
+        let (view, ledger) = (diagnostics.mesh.view(), diagnostics.consensus.ledger());
+        let has = |next| view.members.iter().find(|(_, it)| it.record.underlay.contains(&next));
+        let owner = ledger
+            .owner_of(flow.to)
+            .map(|block| block.owner)
+            .filter(|_| lookup.device.starts_with(VXLAN));
+        let in_pod_cidr = ledger.ranges().iter().any(|range| range.contains(&flow.to));
+        let next =
+            lookup.next_hop.and_then(has).map(|(node, _)| *node).or(owner).filter(|_| in_pod_cidr);
+        (hop.next, hop.leaves_overlay) = (next.map(|node| view.name_of(node)), !in_pod_cidr);
+        if in_pod_cidr && next.is_none() {
+            let message = format!(
+                "the packet leaves through {} instead of going to another node: this route was \
+                 not installed by weft",
+                lookup.device
+            );
+            hop.steps.push(Step::new("route", false, message));
+        }
+    }
+    Ok(hop)
+}

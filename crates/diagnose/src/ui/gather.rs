@@ -1,0 +1,141 @@
+//! Gathers the flows of several nodes, and adds the names of their pods and services.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use weft_api::messages::{Scope, Selection};
+use weft_cluster::leases::BackendError;
+use weft_overlay::query::other_nodes;
+use weft_proto::api::flows::{Flow, Flows};
+use weft_proto::id::NodeId;
+
+use super::queries::{ViewRequest, find_node, query_view};
+use super::{WebUi, names};
+use crate::flows::filter::matches_flow;
+use crate::flows::local;
+use crate::flows::merge::{flow_key, merge};
+
+/// Maximum number of nodes per request. Each queried node needs a mesh connection and dumps its
+/// whole conntrack table.
+const MAX_QUERIED_NODES: usize = 64;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Minimum number of unfiltered flows that are first requested from each node when the list has a
+/// filter. They include all flows that the node has denied.
+const MIN_UNFILTERED_FLOWS: usize = 512;
+
+/// Queries the nodes and merges their flows. For the whole cluster, a node that does not respond is
+/// reported in a note.
+///
+/// A node knows only the names of its own pods, but it may deny packets of any pod. The filter is
+/// therefore applied here, after the list is merged and its names are resolved.
+pub(crate) async fn gather(
+    ui: &WebUi,
+    scope: &Scope,
+    selection: &Selection,
+) -> Result<Flows, BackendError> {
+    let mut nodes = vec![(ui.me, ui.config.node_name.clone())];
+    match scope {
+        Scope::Local => {}
+        Scope::Node(name) => nodes = vec![find_node(ui, name)?],
+        Scope::Cluster => nodes.extend(other_nodes(&ui.consensus.ledger(), &ui.mesh)),
+    }
+    if nodes.len() > MAX_QUERIED_NODES {
+        let why = format!(
+            "flows of all nodes can be listed only for up to {MAX_QUERIED_NODES} nodes: choose \
+             one node"
+        );
+        return Err(BackendError::BadRequest(why));
+    }
+    let responses = nodes.iter().map(|(node, _)| query_node(ui, *node, scope, selection));
+    let mut all = Flows::default();
+    for ((_, name), response) in nodes.iter().zip(join_all(responses).await) {
+        match response {
+            Ok(Flows { flows, truncated, notes }) => {
+                all.flows.extend(flows.into_iter().map(|flow| Flow { node: name.clone(), ..flow }));
+                all.notes.extend(notes.iter().map(|note| format!("{name}: {note}")));
+                all.truncated |= truncated;
+            }
+            Err(why) if *scope == Scope::Cluster => all.notes.push(format!("{name}: {why}")),
+            Err(why) => return Err(BackendError::NotReady(format!("{name}: {why}"))),
+        }
+    }
+    all.flows = merge(all.flows);
+    if let Some(filter) = &selection.pod {
+        names::resolve_end_names(ui, &mut all).await;
+        all.flows.retain(|flow| matches_flow(filter, flow));
+    }
+    all.truncated |= local::truncate(&mut all.flows, selection.limit);
+    names::resolve_end_names(ui, &mut all).await;
+    names::resolve_service_names(ui, &mut all).await;
+    Ok(all)
+}
+
+/// Returns a superset of a node's flows that match the selection.
+async fn query_node(
+    ui: &WebUi,
+    node: NodeId,
+    scope: &Scope,
+    selection: &Selection,
+) -> Result<Flows, String> {
+    let query = |selection: Selection| async move {
+        query_view::<Flows>(ui, node, &ViewRequest::Flows(selection), QUERY_TIMEOUT).await
+    };
+    let Some(filter) = &selection.pod else { return query(selection.clone()).await };
+    let limit = selection.limit.max(MIN_UNFILTERED_FLOWS);
+    let unfiltered = query(Selection { pod: None, limit, ..selection.clone() }).await?;
+    if !unfiltered.truncated {
+        return Ok(unfiltered);
+    }
+    // The node's own filter also finds flows beyond the limit.
+    let mut found = query(selection.clone()).await?;
+    let key = |flow: &Flow| {
+        let service = flow.service.as_ref().map(|end| (end.address, end.port));
+        (flow_key(flow), service, flow.refused.as_ref().map(|denial| denial.direction.clone()))
+    };
+    let listed: BTreeSet<_> = found.flows.iter().map(key).collect();
+    found.flows.extend(unfiltered.flows.into_iter().filter(|flow| !listed.contains(&key(flow))));
+    if *scope != Scope::Cluster && filter.parse::<IpAddr>().is_err() {
+        found.notes.push(format!(
+            "pods of other nodes were only searched in the first {limit} flows: \
+             filter by address to search all"
+        ));
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::api::flows::{FlowDenial, FlowEndpoint};
+
+    use super::*;
+
+    /// Builds a flow from a pod on n1 to a port on n2, as counted by `node`.
+    fn flow(node: &str, port: u16, rate: f64) -> Flow {
+        let name = (node == "n1").then(|| "shop/web".to_owned());
+        Flow {
+            node: node.to_owned(),
+            from: FlowEndpoint { address: Some([10, 32, 0, 1].into()), port: None, name },
+            to: FlowEndpoint { address: Some([10, 32, 1, 1].into()), port: Some(port), name: None },
+            answered: rate > 0.0,
+            bytes_per_second: [rate, 0.0],
+            ..Flow::default()
+        }
+    }
+
+    #[test]
+    fn a_flow_seen_by_two_nodes_is_listed_once() {
+        let refused = Flow { refused: Some(FlowDenial::default()), ..flow("n2", 22, 0.0) };
+        let merged = merge(vec![
+            flow("n2", 80, 5.0),
+            flow("n1", 80, 5.0),
+            flow("n1", 22, 0.0),
+            flow("n2", 81, 9.0),
+            flow("n1", 23, 0.0),
+            refused,
+        ]);
+        let seen: Vec<_> = merged.iter().map(|it| (&*it.node, it.to.port.unwrap())).collect();
+        assert_eq!(seen, [("n2", 22), ("n2", 81), ("n1", 80), ("n1", 23)]);
+    }
+}

@@ -1,0 +1,201 @@
+//! The web UI, and the cluster-wide data that it shows.
+//!
+//! ```text
+//! page ─► rounds ─► queries over the mesh ─► every node: report
+//!            └─► overview: one document for all clients
+//! ```
+//! This work runs only while a client is watching, and its cost does not depend on the number of
+//! clients.
+
+mod cache;
+mod gather;
+#[doc(hidden)]
+pub mod inspect;
+mod names;
+mod overview;
+mod queries;
+mod report;
+mod rounds;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use tokio::sync::Notify;
+use weft_api::backend::{Observer, StatusBackend};
+use weft_api::messages::{Document, Scope, Selection};
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::{BackendError, IpamService};
+use weft_config::Config;
+use weft_dataplane::DataplaneHandle;
+use weft_kube::Kube;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::PeerNet;
+use weft_overlay::probe::driver::ProbeDriver;
+use weft_policy::engine::EngineHandle;
+use weft_proto::api::flows::Flows;
+use weft_proto::api::network::NodeReport;
+use weft_proto::id::NodeId;
+
+use self::cache::Cache;
+use self::queries::{ViewRequest, find_node, query_view};
+use crate::flows::local::{LocalFlows, Reader};
+
+const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between checks for expired cache entries.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What the web UI needs from the rest of the agent.
+pub struct WebUiInputs {
+    /// The agent's configuration.
+    pub config: Arc<Config>,
+    /// The connections to the other agents.
+    pub mesh: MeshHandle,
+    /// This node's replica of the ledger.
+    pub consensus: ConsensusHandle,
+    /// This node's leases.
+    pub ipam: Arc<IpamService>,
+    /// Programs and reads this node's kernel.
+    pub dataplane: DataplaneHandle,
+    /// The network policy engine, if this node enforces policy.
+    pub policy: Option<EngineHandle>,
+    /// The client for the API server, if this node is in Kubernetes.
+    pub kube: Option<Kube>,
+    /// This node's status and readiness.
+    pub status: Arc<dyn StatusBackend>,
+    /// Probes other nodes through the tunnel.
+    pub probes: Arc<ProbeDriver>,
+}
+
+/// The data source of the web UI and of `agent flows`.
+pub struct WebUi {
+    config: Arc<Config>,
+    me: NodeId,
+    mesh: MeshHandle,
+    consensus: ConsensusHandle,
+    ipam: Arc<IpamService>,
+    kube: Option<Kube>,
+    status: Arc<dyn StatusBackend>,
+    probes: Arc<ProbeDriver>,
+    flows: LocalFlows,
+    state: UiState,
+}
+
+/// State that is kept while a client is watching.
+struct UiState {
+    names: names::NameCache,
+    rounds: rounds::Rounds,
+    /// This node's responses to view requests.
+    responses: Cache<Document>,
+    /// Documents gathered for API clients.
+    gathered: Cache<Document>,
+    used: Notify,
+}
+
+impl Default for UiState {
+    fn default() -> Self {
+        Self {
+            names: names::NameCache::default(),
+            rounds: rounds::Rounds::default(),
+            responses: Cache::new(Duration::from_millis(250), 16),
+            gathered: Cache::new(Duration::from_millis(900), 16),
+            used: Notify::new(),
+        }
+    }
+}
+
+/// Serves the requests of other nodes, and polls them while a client is watching. Never returns.
+pub async fn run(ui: Arc<WebUi>) {
+    queries::serve(&ui);
+    tokio::join!(rounds::run(&ui), expire_caches(&ui));
+}
+
+/// Frees cached data once no client is watching, then sleeps until the next use.
+async fn expire_caches(ui: &WebUi) {
+    let UiState { responses, gathered, names, used, .. } = &ui.state;
+    loop {
+        used.notified().await;
+        loop {
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+
+            let now = Instant::now();
+            let is_cache_empty = responses.expire(now) & gathered.expire(now) & names.expire(now);
+            if is_cache_empty & ui.flows.reader.expire(now) & ui.probes.meter().expire(now) {
+                break;
+            }
+        }
+    }
+}
+
+fn to_document<T: Serialize>(value: &T) -> Document {
+    let json = serde_json::to_vec(value).map_err(|e| BackendError::Internal(e.to_string()))?;
+    Ok(json.into())
+}
+
+impl WebUi {
+    /// Creates the data source. It does no work until a client uses it.
+    pub fn new(inputs: WebUiInputs) -> Self {
+        let WebUiInputs { config, mesh, consensus, ipam, dataplane, policy, kube, status, probes } =
+            inputs;
+        let flows = LocalFlows {
+            mesh: mesh.clone(),
+            consensus: consensus.clone(),
+            ipam: ipam.clone(),
+            dataplane,
+            policy,
+            reader: Reader::default(),
+        };
+        let (me, state) = (mesh.me(), UiState::default());
+        Self { config, me, mesh, consensus, ipam, kube, status, probes, flows, state }
+    }
+
+    async fn cached_document(&self, key: &str, work: BoxFuture<'_, Document>) -> Document {
+        let state = &self.state;
+        let gathered = state.gathered.get(key, work).await;
+        state.used.notify_one();
+        gathered
+    }
+}
+
+impl Observer for WebUi {
+    fn network(&self, after: u64) -> BoxFuture<'_, Document> {
+        Box::pin(self.state.rounds.wait_for_round(after))
+    }
+
+    fn node(&self, name: String) -> BoxFuture<'_, Document> {
+        Box::pin(async move {
+            let fetch = Box::pin(async {
+                let query = query_view(
+                    self,
+                    find_node(self, &name)?.0,
+                    &ViewRequest::Details,
+                    NODE_QUERY_TIMEOUT,
+                );
+                let not_ready = |why| BackendError::NotReady(format!("{name}: {why}"));
+                to_document::<NodeReport>(&query.await.map_err(not_ready)?)
+            });
+            self.cached_document(&format!("node {name}"), fetch).await
+        })
+    }
+
+    fn flows(&self, scope: Scope, selection: Selection) -> BoxFuture<'_, Document> {
+        Box::pin(async move {
+            let fetch =
+                Box::pin(async { to_document(&gather::gather(self, &scope, &selection).await?) });
+            self.cached_document(&format!("flows {scope:?} {selection:?}"), fetch).await
+        })
+    }
+
+    fn flows_for_metrics(&self) -> BoxFuture<'_, Option<Flows>> {
+        Box::pin(async move {
+            let limit = Some(self.config.flow_metrics).filter(|limit| *limit > 0)?;
+            let flows = self.flows(Scope::Local, Selection { limit, ..Selection::default() });
+            serde_json::from_slice(&flows.await.ok()?).ok()
+        })
+    }
+
+    fn exposure(&self) -> weft_config::StatusUi {
+        self.config.status_ui
+    }
+}

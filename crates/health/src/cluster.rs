@@ -1,0 +1,103 @@
+//! Conditions about cluster membership, quorum, and who is allowed to join.
+
+use weft_cluster::leases::Leaving;
+use weft_proto::api::{Condition, ConsensusStatus, Health, Reason};
+
+use crate::NodeContext;
+
+/// Returns a condition if this node has not joined yet or consensus makes no progress.
+///
+/// `rejected` means that a peer rejects this node, so voters that appear lost may be alive.
+pub(crate) fn quorum_condition(
+    consensus: &ConsensusStatus,
+    context: &NodeContext<'_>,
+    rejected: bool,
+) -> Option<Condition> {
+    let Some(why) = consensus.waiting.clone() else {
+        let why = "this node is not a member of the cluster yet".to_owned();
+        let hint = "wait a few seconds; if this persists, check the agent's log";
+        return (!context.joined)
+            .then(|| Condition::new(Health::Broken, Reason::NotJoined, why, hint));
+    };
+    // Prefer the hint from consensus, which knows the cause, unless live voters reject this node.
+    if let Some(hint) = consensus.hint.clone().filter(|_| !rejected) {
+        let (health, reason) = if context.joined {
+            (Health::Degraded, Reason::NoQuorum)
+        } else {
+            (Health::Broken, Reason::NotJoined)
+        };
+        return Some(Condition::new(health, reason, why, hint));
+    }
+    if !context.joined {
+        return Some(not_joined(why, consensus.quorum, context, rejected));
+    }
+    let port = context.port;
+    let owned = "pods can still start from blocks that their node owns";
+    let hint = if rejected {
+        // Do not suggest `agent recover`: with live voters it would fork the ledger history.
+        format!(
+            "{owned}; new blocks need the missing voters, and other nodes reject this node: fix \
+             that first"
+        )
+    } else if !consensus.voters.is_empty() && consensus.voters.iter().all(|voter| voter.alive) {
+        format!("{owned}; for new blocks, see the message")
+    } else if context.isolated {
+        format!(
+            "{owned}; new blocks need the missing voters. No other node responds: check this \
+             node's own network first, and that UDP {port} is open"
+        )
+    } else {
+        format!(
+            "{owned}; new blocks need the missing voters: check that they are running and that \
+             UDP {port} is open to them. If they are permanently lost, list the options with \
+             `agent recover`"
+        )
+    };
+    Some(Condition::new(Health::Degraded, Reason::NoQuorum, why, hint))
+}
+
+/// Builds the `NotJoined` condition. The hint depends on how far joining got: reaching other
+/// agents, being accepted by them, or finding a quorum.
+fn not_joined(why: String, quorum: bool, context: &NodeContext<'_>, rejected: bool) -> Condition {
+    let hint = if rejected {
+        "other nodes reject this node: see `RefusedByPeer`".to_owned()
+    } else if quorum {
+        "the other nodes respond: see the message; this node retries automatically".to_owned()
+    } else if context.has_live_peer {
+        "other agents respond, so the network works: the message says what is missing".to_owned()
+    } else {
+        format!(
+            "check that the other nodes are running, that UDP {} is open between them, and that \
+             KUBE_PEERS is correct",
+            context.port
+        )
+    };
+    Condition::new(Health::Broken, Reason::NotJoined, why, hint)
+}
+
+/// Returns a condition if this node is releasing its blocks, so no pod can start on it.
+pub(crate) fn leaving_condition(leaving: Leaving) -> Option<Condition> {
+    let why = leaving.why()?;
+    let hint = if leaving == Leaving::Unsettled {
+        "restore the voters that do not respond; this node then continues automatically"
+    } else {
+        "after DELETE /peer, restart the agent to rejoin; a node that is switching to another \
+         cluster joins it automatically once STATE_DIR is writable"
+    };
+    Some(Condition::new(Health::Broken, Reason::Leaving, why.to_owned(), hint))
+}
+
+/// Returns a condition if there is no cluster key: any machine that reaches the mesh port can then
+/// become a node and read every packet sent to it.
+pub fn open_mesh(has_key: bool, port: u16) -> Option<Condition> {
+    (!has_key).then(|| {
+        Condition::new(
+            Health::Degraded,
+            Reason::OpenMesh,
+            format!("there is no cluster key: any machine that can reach UDP {port} can join"),
+            "generate a key with `openssl rand -hex 32`, set it as PASSWORD on every node, and \
+             restart all agents at once: agents with a key cannot connect to agents without one. \
+             Pods keep their network in the meantime",
+        )
+    })
+}

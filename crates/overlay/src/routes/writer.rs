@@ -1,0 +1,272 @@
+//! The task that writes the route table. It follows the ledger, the mesh and the detours.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::IpamService;
+use weft_config::Config;
+use weft_dataplane::intent::Routes;
+use weft_health::Conditions;
+use weft_health::disk_space::state_dir_unwritable;
+use weft_host::machine::{self, spawn_in};
+use weft_ipam::ledger::Ledger;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::{MeshView, PeerNet};
+use weft_proto::api::{Condition, Health, Reason};
+use weft_proto::id::NodeId;
+use weft_proto::ledger::format_ranges;
+
+use super::RouteTable;
+use super::detours::Detours;
+use crate::peers::{PEERS_FILE, PeerCache, departed, save_cooldown};
+
+/// Minimum interval between two reads of the mesh view. In a large cluster some member record
+/// changes all the time, and few of these changes matter here.
+pub const VIEW_BATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The handles of the task that writes the route table.
+pub(crate) struct RouteWriter {
+    pub(crate) config: Arc<Config>,
+    pub(crate) me: NodeId,
+    pub(crate) underlay: Vec<IpAddr>,
+    pub(crate) mesh: MeshHandle,
+    pub(crate) consensus: ConsensusHandle,
+    pub(crate) ipam: Arc<IpamService>,
+    pub(crate) conditions: Arc<Conditions>,
+    pub(crate) table: watch::Sender<RouteTable>,
+    /// Passes new routes to the data plane.
+    pub(crate) publish: Box<dyn Fn(Routes) + Send + Sync>,
+}
+
+/// Watches the ledger, the members and the detours forever. A change in any of them may affect the
+/// lease table, the peer cache and the routes.
+pub(crate) async fn run(writer: RouteWriter, mut detours: watch::Receiver<Detours>) {
+    let mut ledgers = writer.consensus.subscribe();
+    let mut views = writer.mesh.watch();
+    let mut follower = Follower::new(&writer);
+    let (mut read_view_at, mut write_at) = (Instant::now(), Instant::now());
+    // The peer cache is saved in its own task, so that a slow disk does not delay routes.
+    let mut saves = JoinSet::new();
+    loop {
+        let ledger = ledgers.borrow_and_update().clone();
+        if ledger.cluster().is_some() {
+            if follower.apply_ledger(&ledger) {
+                read_view_at = Instant::now();
+            }
+            if Instant::now() >= read_view_at {
+                read_view_at = Instant::now() + VIEW_BATCH_INTERVAL;
+                readmit_rejoined_nodes(&writer);
+                let view = views.borrow_and_update().clone();
+                follower.apply_view(&ledger, &view);
+            }
+            if std::mem::take(&mut follower.stale) {
+                follower.update_peers(&ledger);
+            }
+            if follower.unsaved && saves.is_empty() && Instant::now() >= write_at {
+                write_at = Instant::now() + save_cooldown(ledger.members().count());
+                follower.unsaved = false;
+                let (config, conditions) =
+                    (Arc::clone(&writer.config), Arc::clone(&writer.conditions));
+                spawn_in(
+                    &mut saves,
+                    save_peer_cache(config, conditions, follower.peer_cache.clone()),
+                );
+            }
+        }
+        let is_save_pending = follower.unsaved && saves.is_empty();
+        tokio::select! {
+            changed = ledgers.changed() => if changed.is_err() { return },
+            changed = next_view(&mut views, read_view_at) => if !changed { return },
+            Ok(()) = detours.changed() => follower.update_detours(detours.borrow().clone()),
+            Some(saved) = saves.join_next() => follower.unsaved |= !saved.unwrap_or(false),
+            () = tokio::time::sleep_until(write_at.into()), if is_save_pending => {}
+        }
+    }
+}
+
+/// The state that [`run`] keeps between changes of the ledger, the members and the detours.
+struct Follower<'a> {
+    writer: &'a RouteWriter,
+    peer_cache: PeerCache,
+    /// The ledger that was last applied.
+    ledger: Option<Arc<Ledger>>,
+    /// The cluster's ranges, as last passed to the mesh.
+    ranges: Vec<IpNet>,
+    /// Whether the route table lacks the latest ledger or peer addresses.
+    stale: bool,
+    /// Whether the peer cache has changed since it was last saved.
+    unsaved: bool,
+}
+
+impl<'a> Follower<'a> {
+    fn new(writer: &'a RouteWriter) -> Self {
+        Self {
+            writer,
+            peer_cache: PeerCache::open(&writer.config.state_dir),
+            ledger: None,
+            ranges: Vec::new(),
+            stale: true,
+            unsaved: false,
+        }
+    }
+
+    /// Passes a new ledger to the lease table and the mesh. Returns false if this ledger was
+    /// already applied.
+    fn apply_ledger(&mut self, ledger: &Arc<Ledger>) -> bool {
+        if self.ledger.as_ref().is_some_and(|known| Arc::ptr_eq(known, ledger)) {
+            return false;
+        }
+        let writer = self.writer;
+        writer.ipam.sync_with_ledger(ledger);
+        // After `agent grow`, joining nodes must be checked against the cluster's ranges, not
+        // against this node's configuration.
+        if self.ranges != ledger.ranges() {
+            self.ranges = ledger.ranges().to_vec();
+            writer.mesh.set_ranges(self.ranges.clone(), ledger.former_ranges().to_vec());
+            // A node that is not a member yet gets rejected if its ranges differ, and already
+            // reports that.
+            let member = ledger.member(writer.me);
+            let ignored =
+                member.and_then(|_| range_ignored_condition(&writer.config.ranges, ledger));
+            writer.conditions.set(Reason::RangeIgnored, ignored);
+        }
+        writer.mesh.set_members(ledger.members().map(|(node, _)| node).collect());
+        writer.mesh.set_quarantine(Duration::from_millis(ledger.quarantine_ms()));
+        self.ledger = Some(Arc::clone(ledger));
+        self.stale = true;
+        true
+    }
+
+    /// Records the addresses of peers, and makes the mesh forget nodes that are no longer members.
+    fn apply_view(&mut self, ledger: &Ledger, view: &MeshView) {
+        let gone = departed(view, ledger);
+        if !gone.is_empty() {
+            let some = &gone[..gone.len().min(16)];
+            tracing::info!(
+                count = gone.len(),
+                ?some,
+                "forgetting nodes that are not in the ledger"
+            );
+            self.writer.mesh.expire(&gone);
+        }
+        let changed = self.peer_cache.update(view, self.writer.me);
+        self.peer_cache.retain_members(|node| ledger.member(node).is_some());
+        self.unsaved |= changed;
+        self.stale |= changed;
+    }
+
+    /// Recomputes the routes to all peers.
+    fn update_peers(&self, ledger: &Ledger) {
+        let (mut peers, unknown) =
+            super::peers(ledger, &self.peer_cache, self.writer.me, &self.writer.underlay);
+        self.writer.table.send_modify(|table| {
+            table.is_initialized = true;
+            table.detours.apply(&mut peers);
+            table.peers = Arc::new(peers);
+            table.unknown.update(unknown, Instant::now());
+        });
+        self.publish();
+    }
+
+    /// Changes the relays of the existing routes.
+    fn update_detours(&self, detours: Detours) {
+        self.writer.table.send_modify(|table| {
+            detours.apply(Arc::make_mut(&mut table.peers));
+            table.detours = detours;
+        });
+        self.publish();
+    }
+
+    /// Passes the table to the data plane, unless no ledger is known yet.
+    fn publish(&self) {
+        let Some(ledger) = &self.ledger else { return };
+        let (peers, has_unknown_peers) = {
+            let table = self.writer.table.borrow();
+            (Arc::clone(&table.peers), !table.unknown.is_empty())
+        };
+        (self.writer.publish)(super::for_dataplane(
+            ledger,
+            self.writer.me,
+            peers,
+            has_unknown_peers,
+        ));
+    }
+}
+
+/// Makes the mesh accept nodes again that it had removed or forgotten, but that have since
+/// rejoined.
+///
+/// The mesh marks a node as removed only after seeing a ledger without it. So if a ledger that is
+/// read after the mark contains the node, the node has rejoined.
+fn readmit_rejoined_nodes(writer: &RouteWriter) {
+    // Check only current members, because the set of removed nodes keeps growing.
+    let removed = writer.mesh.removed(writer.consensus.ledger().members().map(|(node, _)| node));
+    let ledger = writer.consensus.ledger();
+    for node in removed {
+        if let Some(member) = ledger.member(node) {
+            tracing::info!(%node, name = %member.name, "removed node has joined again");
+            writer.mesh.readmit(node);
+        }
+    }
+}
+
+/// Waits until `not_before` has passed and the view has changed. Returns false if the channel is
+/// closed.
+async fn next_view<T>(views: &mut watch::Receiver<T>, not_before: Instant) -> bool {
+    tokio::time::sleep_until(not_before.into()).await;
+    views.changed().await.is_ok()
+}
+
+/// Saves the peer cache on a blocking thread, because the disk may be slow. Returns true on
+/// success.
+async fn save_peer_cache(
+    config: Arc<Config>,
+    conditions: Arc<Conditions>,
+    cache: PeerCache,
+) -> bool {
+    let stored = match machine::blocking(move || cache.store()).await {
+        Ok(stored) => stored.map_err(|e| e.to_string()),
+        Err(e) => Err(e.to_string()),
+    };
+    // Key the condition by the file name, because the periodic check of the whole directory may
+    // find nothing wrong and would clear it.
+    let dir = config.state_dir.display();
+    let condition = stored.as_ref().err().map(|e| {
+        let remedy = format!("free space there, or make it writable; see `df -h {dir}`");
+        state_dir_unwritable(&format!("{dir}: {e}"), &remedy)
+    });
+    conditions.set_for(PEERS_FILE, Reason::StateDirUnwritable, condition);
+    stored.is_ok()
+}
+
+/// Returns a condition if `IPALLOC_RANGE` differs from the cluster's ranges. The operator has
+/// changed it and may be waiting for it to take effect.
+fn range_ignored_condition(configured: &[IpNet], ledger: &Ledger) -> Option<Condition> {
+    let same = |ranges: &[IpNet]| {
+        ranges.len() == configured.len() && configured.iter().all(|net| ranges.contains(net))
+    };
+    if same(ledger.ranges()) || ledger.former_ranges().iter().any(|ranges| same(ranges)) {
+        return None;
+    }
+    let initial = ledger.former_ranges().first().map_or(ledger.ranges(), Vec::as_slice);
+    Some(Condition::new(
+        Health::Degraded,
+        Reason::RangeIgnored,
+        format!(
+            "IPALLOC_RANGE is {}, but this cluster was bootstrapped with {}; the variable only \
+             applies at bootstrap",
+            format_ranges(configured),
+            format_ranges(initial)
+        ),
+        format!(
+            "set IPALLOC_RANGE={} again, or new nodes cannot join; use `agent grow` to add \
+             addresses",
+            format_ranges(initial)
+        ),
+    ))
+}

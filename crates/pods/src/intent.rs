@@ -1,0 +1,77 @@
+//! Pure functions that compute the data plane's intent from the routes and the leases.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use weft_dataplane::intent::{Intent, PodIntent, Routes};
+use weft_health::MAX_SETTLING_PERIOD;
+use weft_host::collections::CollectTree;
+use weft_proto::api::LeaseInfo;
+use weft_proto::names::pod_mac;
+
+/// Returns the desired data plane state for the pod that holds a lease, or `None` if the lease has
+/// no interface.
+pub(crate) fn pod(lease: &LeaseInfo) -> Option<PodIntent> {
+    let mac = pod_mac(*lease.addresses.first()?);
+    (!lease.host_ifname.is_empty()).then(|| PodIntent {
+        host_ifname: lease.host_ifname.clone(),
+        mac,
+        addresses: lease.addresses.clone(),
+        port_mappings: lease.port_mappings.clone(),
+    })
+}
+
+/// Returns the full desired state of this node's data plane: pod CIDRs, blocks, peers and pods.
+/// `uptime` is the time since the agent started.
+pub fn intent<'a>(
+    routes: &Routes,
+    own_addresses: Vec<IpAddr>,
+    leases: impl Iterator<Item = &'a LeaseInfo>,
+    uptime: Duration,
+) -> Intent {
+    Intent {
+        ranges: routes.ranges.clone(),
+        own_addresses,
+        blocks: routes.blocks.clone(),
+        peers: Arc::clone(&routes.peers),
+        pods: leases.filter_map(|lease| Some((lease.key.clone(), pod(lease)?))).collect_tree(),
+        defer_removals: routes.has_unknown_peers && uptime < MAX_SETTLING_PERIOD,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use weft_proto::attachment::AttachmentKey;
+
+    #[test]
+    fn pods_are_the_leases_with_an_interface() {
+        let lease = |id: &str, host: &str, address: &str| LeaseInfo {
+            key: AttachmentKey { container_id: id.into(), ifname: "eth0".into() },
+            addresses: vec![address.parse().unwrap()],
+            pod: None,
+            uid: None,
+            since_ms: 0,
+            host_ifname: host.into(),
+            port_mappings: vec![],
+            network: None,
+        };
+        let leases = [lease("a", "wefta", "10.32.0.2"), lease("weave:expose", "", "10.32.0.3")];
+        let own = vec!["10.32.0.3".parse().unwrap()];
+        let routes = Routes {
+            ranges: vec!["10.32.0.0/24".parse().unwrap()],
+            blocks: vec!["10.32.0.0/28".parse().unwrap()],
+            has_unknown_peers: true,
+            ..Routes::default()
+        };
+        let built = intent(&routes, own.clone(), leases.iter(), Duration::ZERO);
+        assert_eq!(built.pods.len(), 1);
+        let pod = &built.pods[&leases[0].key];
+        assert_eq!((pod.mac, pod.host_ifname.as_str()), (pod_mac(leases[0].addresses[0]), "wefta"));
+        assert_eq!((built.own_addresses, built.defer_removals, built.ranges.len()), (own, true, 1));
+        assert_eq!(built.blocks, routes.blocks);
+        let later = intent(&routes, Vec::new(), leases.iter(), MAX_SETTLING_PERIOD);
+        assert!(!later.defer_removals, "unknown peers defer removals only for a limited time");
+    }
+}

@@ -1,0 +1,136 @@
+//! Connects network policy to the pods of this node: whether it is enforced, for which pods, and
+//! what CNI ADD and DEL wait for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weft_cluster::leases::journal::JournalContents;
+use weft_cluster::leases::{BackendError, now_ms};
+use weft_config::Config;
+use weft_host::machine;
+use weft_ipam::ledger::Ledger;
+use weft_netlink::bypass::Bypass;
+use weft_policy::engine::{AdmitError, EngineHandle, PolicyConfig, PolicyError};
+use weft_policy::feed::{CACHE_FILE, cached_pod_addresses};
+use weft_policy::objects::{LocalPod, PodRef};
+use weft_policy::world::Settings;
+use weft_proto::Family;
+use weft_proto::api::LeaseInfo;
+use weft_proto::attachment::AttachmentKey;
+
+/// Maximum time that a DEL waits for the policy rules in the kernel to be updated.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Starts the policy engine if network policy is to be enforced. Otherwise, removes the rules of an
+/// earlier run: nothing would keep them up to date, and a new pod that reuses an address would be
+/// subject to another pod's rules.
+pub fn start(
+    config: &Config,
+    kubernetes: bool,
+    flows: Arc<dyn Bypass>,
+) -> Result<Option<EngineHandle>, PolicyError> {
+    if !(config.expect_npc && kubernetes) {
+        if weft_policy::engine::remove()? {
+            tracing::info!(
+                "network policy is not enforced: removed the policy rules of an earlier run"
+            );
+        }
+        // Delete the cache, so that enforcement starts from fresh state if it is enabled again.
+        let _ = std::fs::remove_file(config.state_dir.join(CACHE_FILE));
+        return Ok(None);
+    }
+    // The cluster's address families may differ from the configured ones. They are updated together
+    // with the leases.
+    let has_family = |family| config.ranges.iter().any(|range| Family::of_net(range) == family);
+    let settings = Settings {
+        unknown: config.policy_unknown,
+        ipv4: has_family(Family::V4),
+        ipv6: has_family(Family::V6),
+    };
+    let config = PolicyConfig { settings, drop_established: config.policy_established_drop };
+    EngineHandle::start(config, flows).map(Some)
+}
+
+/// Marks the addresses of this node's pods from before a reboot as just freed, so that new pods get
+/// them last. A reboot clears the lease store along with the pods. Until the API server reports
+/// those pods as deleted, other nodes grant their access to any pod that has their addresses.
+pub async fn cool_down_previous_addresses(
+    config: &Config,
+    ledger: &Ledger,
+    journal: &mut JournalContents,
+) {
+    let (Some(cluster), false) = (ledger.cluster(), journal.intact) else { return };
+    let (path, node) = (config.state_dir.join(CACHE_FILE), config.node_name.clone());
+    let previous = move || cached_pod_addresses(&path, &cluster.to_string(), &node);
+    let previous = machine::blocking(previous).await.unwrap_or_default();
+    journal.freed.extend(previous.into_iter().map(|address| (address, now_ms())));
+}
+
+/// Converts a lease to the policy engine's view of a pod. Returns `None` if the lease has no
+/// interface.
+pub(crate) fn local_pod(lease: &LeaseInfo) -> Option<LocalPod> {
+    if lease.host_ifname.is_empty() {
+        return None;
+    }
+    let pod = lease.pod.as_deref().and_then(|pod| pod.split_once('/'));
+    let pod = pod.filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty());
+    Some(LocalPod {
+        id: lease.key.to_string().into(),
+        addresses: lease.addresses.clone().into(),
+        pod: pod.map(|(namespace, name)| PodRef::new(namespace, name)),
+        uid: lease.uid.as_deref().map(Into::into),
+    })
+}
+
+/// Waits until the kernel enforces network policy for a lease.
+pub(crate) async fn admit(
+    policy: Option<&EngineHandle>,
+    key: &AttachmentKey,
+    deadline: tokio::time::Instant,
+) -> Result<(), BackendError> {
+    let Some(policy) = policy else { return Ok(()) };
+    policy.admit(&key.to_string(), deadline).await.map_err(|error| match error {
+        AdmitError::Timeout(_) => BackendError::NotReady(error.to_string()),
+        AdmitError::Policy(_) => BackendError::Internal(error.to_string()),
+    })
+}
+
+/// Waits until the rules for released leases have been removed from the kernel.
+pub(crate) async fn flush(policy: Option<&EngineHandle>) -> Result<(), BackendError> {
+    let Some(policy) = policy else { return Ok(()) };
+    let result = tokio::time::timeout(FLUSH_TIMEOUT, policy.flush()).await;
+    result
+        .unwrap_or(Err(PolicyError::Stopped))
+        .map_err(|error| BackendError::Internal(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_names_its_pod() {
+        let mut lease = LeaseInfo {
+            key: AttachmentKey { container_id: "c".into(), ifname: "eth0".into() },
+            addresses: vec!["10.32.0.2".parse().unwrap(), "fd00::2".parse().unwrap()],
+            pod: Some("default/web".into()),
+            uid: Some("u1".into()),
+            since_ms: 1,
+            host_ifname: "weftx".into(),
+            port_mappings: vec![],
+            network: None,
+        };
+        let pod = local_pod(&lease).unwrap();
+        assert_eq!((&*pod.id, pod.addresses.len()), ("c/eth0", 2));
+        assert_eq!(pod.pod, Some(PodRef::new("default", "web")));
+        assert_eq!(pod.uid.as_deref(), Some("u1"));
+        // A container outside Kubernetes has an interface, but no pod.
+        for none in [None, Some("/web".to_owned()), Some("default/".to_owned())] {
+            lease.pod = none;
+            assert_eq!(local_pod(&lease).unwrap().pod, None);
+        }
+        // The node's own address does not even have an interface.
+        lease.host_ifname = String::new();
+        assert_eq!(local_pod(&lease), None);
+    }
+}

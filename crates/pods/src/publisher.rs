@@ -1,0 +1,155 @@
+//! Combines the routes and this node's leases into the desired state of the data plane (the
+//! intent), and passes the local pods to the network policy engine.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::{IpamService, next_change, own_key};
+use weft_config::Config;
+use weft_dataplane::DataplaneHandle;
+use weft_dataplane::intent::Routes;
+use weft_health::MAX_SETTLING_PERIOD;
+use weft_host::lock;
+use weft_policy::engine::EngineHandle;
+use weft_proto::Family;
+
+use crate::intent;
+use crate::policy::local_pod;
+
+/// Interval at which the data plane's full desired state is republished after a start, until
+/// [`MAX_SETTLING_PERIOD`] has passed. That period, in which no kernel object is removed,
+/// ends on a timeout, and no event signals that.
+pub const SETTLING_PUBLISH_INTERVAL: Duration = Duration::from_secs(20);
+
+/// The only writer of the intent and of the list of local pods.
+pub struct IntentPublisher {
+    config: Arc<Config>,
+    started: Instant,
+    consensus: ConsensusHandle,
+    ipam: Arc<IpamService>,
+    dataplane: DataplaneHandle,
+    policy: Option<EngineHandle>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` until the ledger is known.
+    routes: Option<Routes>,
+    /// Generation of the leases that were last published to the data plane.
+    published: Option<u64>,
+}
+
+impl IntentPublisher {
+    pub(crate) fn new(
+        config: Arc<Config>,
+        started: Instant,
+        consensus: ConsensusHandle,
+        ipam: Arc<IpamService>,
+        dataplane: DataplaneHandle,
+        policy: Option<EngineHandle>,
+    ) -> Self {
+        Self { config, started, consensus, ipam, dataplane, policy, state: Mutex::default() }
+    }
+
+    /// Replaces the routes and publishes the result. Must not be called before the leases of the
+    /// previous run are recovered, or the data plane would remove their pods.
+    pub fn set_routes(&self, routes: Routes) {
+        lock(&self.state).routes = Some(routes);
+        self.publish_intent();
+    }
+
+    /// Computes the full intent and publishes it to the data plane.
+    ///
+    /// Does nothing and returns false until the routes are known. The existing kernel state keeps
+    /// forwarding packets until then.
+    pub fn publish_intent(&self) -> bool {
+        let mut state = lock(&self.state);
+        let State { routes: Some(routes), published } = &mut *state else { return false };
+        // The leases are read and published under this lock, so of two concurrent callers, the one
+        // that saw the newer leases also publishes last. The generation is read first, so at worst
+        // a change is published twice.
+        *published = Some(self.ipam.take_changes().0);
+        let (own, uptime) = (self.ipam.own_addresses(), self.started.elapsed());
+        let intent =
+            self.ipam.with_leases(|leases| intent::intent(routes, own, leases.values(), uptime));
+        self.dataplane.set_intent(intent);
+        self.publish_policy();
+        true
+    }
+
+    /// Publishes to the data plane only the leases that changed, unless another caller already has.
+    /// This keeps the cost of a CNI ADD independent of the number of pods and peers.
+    pub(crate) fn publish_leases(&self) -> bool {
+        let mut state = lock(&self.state);
+        let Some(published) = state.published else {
+            drop(state);
+            return self.publish_intent();
+        };
+        if published == self.ipam.generation() {
+            return true;
+        }
+        let (generation, changed) = self.ipam.take_changes();
+        state.published = Some(generation);
+        if changed.iter().any(|(key, _)| *key == own_key()) {
+            // The node's own address affects more of the intent than just the pods.
+            drop(state);
+            return self.publish_intent();
+        }
+        let pods =
+            changed.into_iter().map(|(key, lease)| (key, lease.as_ref().and_then(intent::pod)));
+        self.dataplane.change_pods(pods.collect());
+        self.publish_policy();
+        true
+    }
+
+    /// Sends this node's leases to the policy engine.
+    pub fn publish_policy(&self) {
+        if let Some(policy) = &self.policy {
+            // Read and send under one lock, so that a newer snapshot is never overwritten by an
+            // older one.
+            self.ipam.with_leases(|leases| {
+                // `grow` may have added an address family that a lease already uses.
+                let families = self.families();
+                policy.set_families(families.contains(&Family::V4), families.contains(&Family::V6));
+                policy.set_local_pods(leases.values().filter_map(local_pod).collect());
+            });
+        }
+    }
+
+    /// Returns the distinct address families of the cluster's ranges.
+    pub(crate) fn families(&self) -> Vec<Family> {
+        let ledger = self.consensus.ledger();
+        let mut families: Vec<_> = ledger.ranges().iter().map(Family::of_net).collect();
+        families.sort_unstable();
+        families.dedup();
+        if families.is_empty() {
+            // The cluster is not bootstrapped yet: wait for the families that this node is
+            // configured with.
+            families = self.config.ranges.iter().map(Family::of_net).collect();
+        }
+        families
+    }
+
+    /// Publishes changes of the leases that no request has published itself. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let settle = async {
+            while self.started.elapsed() < MAX_SETTLING_PERIOD {
+                tokio::time::sleep(SETTLING_PUBLISH_INTERVAL).await;
+                self.publish_intent();
+            }
+        };
+        let follow_leases = async {
+            let mut leases = self.ipam.watch();
+            loop {
+                leases.borrow_and_update();
+                self.publish_leases();
+                if next_change(&mut leases).await.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::join!(settle, follow_leases);
+    }
+}

@@ -1,0 +1,198 @@
+//! Allocates addresses for the IDs of Weave Net's API: from anywhere in the pod CIDR, or from a
+//! given subnet, even if this node owns no part of that subnet yet.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tokio::time::Instant;
+use weft_cluster::leases::{AllocationGate, BackendError, LeaseMetadata, http_key, now_ms};
+use weft_ipam::is_reserved;
+use weft_ipam::ledger::Ledger;
+use weft_mesh::net::PeerNet;
+use weft_proto::Family;
+use weft_proto::id::NodeId;
+
+use crate::claims::AddressClaims;
+
+/// Maximum number of other nodes' blocks from which an address in a given subnet is requested.
+const MAX_CANDIDATE_BLOCKS: usize = 32;
+/// Maximum number of addresses in one block that are requested from the node that owns it.
+const MAX_CANDIDATES_PER_BLOCK: usize = 4;
+
+/// Returns addresses in `subnet` that can be requested from their owners. Nodes allocate from the
+/// start of their blocks, so the last addresses of each block come first.
+fn transfer_candidates(
+    ledger: &Ledger,
+    subnet: IpNet,
+    is_eligible: impl Fn(NodeId) -> bool,
+) -> Vec<(IpAddr, NodeId)> {
+    let parts = ledger.blocks().filter_map(|block| {
+        let shared = if subnet.contains(&block.prefix) {
+            Some(block.prefix)
+        } else {
+            block.prefix.contains(&subnet).then_some(subnet)
+        };
+        shared.filter(|_| is_eligible(block.owner)).map(|part| (part, block.owner))
+    });
+    let ends = [subnet.network(), subnet.broadcast()];
+    let usable = |address: &IpAddr| {
+        (address.is_ipv6() || !ends.contains(address)) && !is_reserved(ledger.ranges(), *address)
+    };
+    let mut ranked = Vec::new();
+    for (part, owner) in parts.take(MAX_CANDIDATE_BLOCKS) {
+        let last = part.hosts().rev().filter(usable).take(MAX_CANDIDATES_PER_BLOCK);
+        ranked.extend(last.enumerate().map(|(rank, address)| (rank, address, owner)));
+    }
+    ranked.sort_unstable();
+    ranked.into_iter().map(|(_, address, owner)| (address, owner)).collect()
+}
+
+impl AddressClaims {
+    /// Allocates an address from the blocks that this node owns or acquires through normal refills.
+    /// The ID `_` is anonymous and gets a new address each time.
+    pub(crate) async fn allocate_any(
+        &self,
+        id: &str,
+        family: Family,
+        within: Option<IpNet>,
+        timeout: Duration,
+    ) -> Result<IpAddr, BackendError> {
+        if id == "_" {
+            return self.ipam.allocate_anonymous(family, within, timeout).await;
+        }
+        let (key, facts) = (http_key(id), LeaseMetadata::default());
+        let result = self.ipam.allocate(&key, family, within, &facts, timeout).await;
+        result.map(|(address, _)| address)
+    }
+
+    /// Allocates an address in `subnet`. Tries this node's own blocks first, then unowned space,
+    /// then addresses that other nodes can spare.
+    pub(crate) async fn allocate_in(
+        &self,
+        id: &str,
+        subnet: IpNet,
+        timeout: Duration,
+    ) -> Result<IpAddr, BackendError> {
+        let deadline = Instant::now() + timeout;
+        let left = || deadline.saturating_duration_since(Instant::now());
+        // Block ownership is unknown until the ledger has been loaded.
+        self.wait_until_joined(timeout).await?;
+        let _ = tokio::time::timeout(left(), self.ipam.wait_admitted()).await;
+        let family = Family::of_net(&subnet);
+        let (mut tried, mut rejection) = (Vec::new(), None);
+        loop {
+            // Sync the lease table with this ledger snapshot, so that all of this node's blocks in
+            // it are tried, even if the ledger changes meanwhile.
+            let ledger = self.consensus.ledger();
+            self.ipam.sync_with_ledger(&ledger);
+            // Take any free address, not necessarily the one just acquired, because concurrent
+            // requests may take that one.
+            let exhausted = match self.allocate_any(id, family, Some(subnet), Duration::ZERO).await
+            {
+                Err(BackendError::NotReady(why)) => why,
+                result => return result,
+            };
+            if self.ipam.gate() != AllocationGate::Open || self.ipam.is_leaving() {
+                return Err(BackendError::NotReady(exhausted));
+            }
+            let next =
+                self.next_subnet_candidate(&ledger, subnet, &tried).filter(|_| !left().is_zero());
+            let Some((address, owner)) = next else {
+                let why = rejection.unwrap_or(exhausted);
+                return Err(BackendError::NotReady(format!(
+                    "no free address of {subnet} was found: {why}; `agent status ipam` shows \
+                     which nodes own the pod CIDR, and which of them are unreachable"
+                )));
+            };
+            tried.push(address);
+            let got = match owner {
+                Some(owner) => self.request_transfer(owner, address, left()).await,
+                None => self.claim_block(address, left()).await.map(drop),
+            };
+            match got {
+                Ok(()) => {}
+                Err(BackendError::NotReady(why) | BackendError::Conflict(why)) => {
+                    rejection = Some(why);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the next address in `subnet` to acquire, and its owner if it has one.
+    fn next_subnet_candidate(
+        &self,
+        ledger: &Ledger,
+        subnet: IpNet,
+        tried: &[IpAddr],
+    ) -> Option<(IpAddr, Option<NodeId>)> {
+        let view = self.mesh.view();
+        let is_new = |address: &IpAddr| !tried.contains(address);
+        if let Some(address) = ledger.unowned_in(&subnet, now_ms()).filter(is_new) {
+            return Some((address, None));
+        }
+        let others =
+            transfer_candidates(ledger, subnet, |node| node != self.me && view.is_alive(node));
+        let next = others.into_iter().find(|(address, _)| is_new(address));
+        next.map(|(address, owner)| (address, Some(owner)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::id::ClusterId;
+    use weft_proto::ledger::Op;
+
+    use super::*;
+    use weft_testkit::ledger::ledger_of;
+
+    #[test]
+    fn the_last_addresses_of_a_block_are_requested_first() {
+        let ranges: [IpNet; 1] = ["10.0.0.0/16".parse().unwrap()];
+        let node = |n: u8| NodeId([n; 16]);
+        let cluster = ClusterId([7; 16]);
+        let join = |n| Op::Join {
+            node: node(n),
+            name: format!("n{n}"),
+            ranges: ranges.to_vec(),
+            replace: false,
+        };
+        let claim =
+            |n, address: &str| Op::Claim { node: node(n), address: address.parse().unwrap() };
+        let give = |prefix: &str| Op::Transfer {
+            from: node(3),
+            to: node(2),
+            prefix: prefix.parse().unwrap(),
+        };
+        let ledger = ledger_of([
+            Op::Bootstrap { cluster, ranges: ranges.to_vec(), quarantine_ms: 0 },
+            join(1),
+            join(2),
+            join(3),
+            // Blocks are /26 here.
+            claim(1, "10.0.1.1"),
+            claim(2, "10.0.1.65"),
+            claim(3, "10.0.1.129"),
+            claim(3, "10.0.255.254"),
+            give("10.0.255.254/31"),
+        ]);
+        let candidates = |subnet: &str| -> Vec<String> {
+            let all =
+                transfer_candidates(&ledger, subnet.parse().unwrap(), |owner| owner == node(2));
+            all.iter().map(|(address, _)| address.to_string()).collect()
+        };
+        let all =
+            transfer_candidates(&ledger, "10.0.1.0/24".parse().unwrap(), |owner| owner != node(1));
+        let first: Vec<String> = all.iter().map(|(ip, owner)| format!("{ip} {owner}")).collect();
+        assert_eq!(all.len(), 2 * MAX_CANDIDATES_PER_BLOCK);
+        assert_eq!(first[0], format!("10.0.1.126 {}", node(2)));
+        assert_eq!(first[1], format!("10.0.1.190 {}", node(3)));
+        // A subnet within a block, excluding the subnet's network and broadcast addresses.
+        assert_eq!(candidates("10.0.1.64/30"), ["10.0.1.66", "10.0.1.65"]);
+        // The last address of the range is reserved, even if the subnet extends beyond it.
+        assert_eq!(candidates("10.0.0.0/8")[0], "10.0.1.126");
+        assert!(!candidates("10.0.0.0/8").contains(&"10.0.255.255".to_owned()));
+        assert!(candidates("10.0.1.0/26").is_empty() && candidates("fd00::/64").is_empty());
+    }
+}

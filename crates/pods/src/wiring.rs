@@ -1,0 +1,180 @@
+//! Creates the parts that manage pods, gives each the handles that it needs, and starts their
+//! tasks.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use weft_api::Token;
+use weft_api::backend::{AddressBackend, AttachmentBackend};
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::{IpamService, LedgerClient};
+use weft_config::Config;
+use weft_dataplane::DataplaneHandle;
+use weft_health::Conditions;
+use weft_host::pending_tasks::PendingTasks;
+use weft_kube::Kube;
+use weft_kube::events::Emitter;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::PeerNet;
+use weft_policy::engine::EngineHandle;
+use weft_policy::feed::Feed;
+
+use crate::attachments::Attachments;
+use crate::claims::AddressClaims;
+use crate::leave::Leave;
+use crate::own_address::{self, OwnAddress};
+use crate::policy_feed::{self, NetworkPolicy};
+use crate::publisher::IntentPublisher;
+use crate::remote_pod_lookup;
+use crate::sweep::{self, Sweeper};
+use crate::weave_ipam::WeaveIpam;
+
+/// What the management of pods needs from the rest of the agent.
+pub struct PodsInputs {
+    /// The agent's configuration.
+    pub config: Arc<Config>,
+    /// When this run of the agent started.
+    pub started: Instant,
+    /// The connections to the other agents.
+    pub mesh: MeshHandle,
+    /// This node's replica of the ledger.
+    pub consensus: ConsensusHandle,
+    /// This node's leases.
+    pub ipam: Arc<IpamService>,
+    /// Proposes changes to the ledger.
+    pub ledger_client: Arc<dyn LedgerClient>,
+    /// Programs and reads this node's kernel.
+    pub dataplane: DataplaneHandle,
+    /// The network policy engine, if this node enforces policy.
+    pub policy: Option<EngineHandle>,
+    /// Receives the conditions that this part of the agent raises.
+    pub conditions: Arc<Conditions>,
+    /// The client for the API server and the emitter of Events, if this node is in Kubernetes.
+    pub kubernetes: Option<(Kube, Emitter)>,
+    /// Feeds objects from the API server to the policy engine.
+    pub feed: Option<Feed>,
+    /// The local API token, whose file is restored if it disappears.
+    pub token: Token,
+    /// The overlay addresses that the node should have, if it must not get arbitrary ones.
+    pub desired_addresses: Vec<IpAddr>,
+}
+
+/// The handles through which the rest of the agent manages pods.
+pub struct Pods {
+    /// Passes leases and routes to the data plane.
+    pub publisher: Arc<IntentPublisher>,
+    /// Acquires specific addresses and blocks.
+    pub claims: Arc<AddressClaims>,
+    /// Returns this node's blocks to the cluster.
+    pub leave: Arc<Leave>,
+    /// Explains the decisions of network policy.
+    pub policy: Arc<NetworkPolicy>,
+    /// Reconciles the leases with the interfaces that exist.
+    pub sweeper: Arc<Sweeper>,
+    /// Serves the CNI plugin.
+    pub attachments: Arc<dyn AttachmentBackend>,
+    /// Serves Weave Net's IPAM API.
+    pub weave_ipam: Arc<dyn AddressBackend>,
+}
+
+impl Pods {
+    /// Creates all parts. Their tasks are added to `tasks`, which the caller starts after
+    /// [`sweep::recover`].
+    pub fn new(inputs: PodsInputs, tasks: &mut PendingTasks) -> Self {
+        let PodsInputs {
+            config,
+            started,
+            mesh,
+            consensus,
+            ipam,
+            ledger_client,
+            dataplane,
+            policy,
+            conditions,
+            ..
+        } = inputs;
+        let me = mesh.me();
+        let publisher = Arc::new(IntentPublisher::new(
+            config.clone(),
+            started,
+            consensus.clone(),
+            ipam.clone(),
+            dataplane.clone(),
+            policy.clone(),
+        ));
+        tasks.add(publisher.clone().run());
+
+        let claims = Arc::new(AddressClaims {
+            me,
+            mesh: mesh.clone(),
+            consensus: consensus.clone(),
+            ipam: ipam.clone(),
+            ledger_client: ledger_client.clone(),
+        });
+        let leave = Arc::new(Leave {
+            config: config.clone(),
+            me,
+            consensus: consensus.clone(),
+            ipam: ipam.clone(),
+            ledger_client: ledger_client.clone(),
+            publisher: publisher.clone(),
+        });
+        tasks.add(own_address::maintain(OwnAddress {
+            config: config.clone(),
+            me,
+            consensus: consensus.clone(),
+            ipam: ipam.clone(),
+            conditions: conditions.clone(),
+            claims: claims.clone(),
+            leave: leave.clone(),
+            desired: inputs.desired_addresses,
+        }));
+
+        let sweeper = Arc::new(Sweeper {
+            config: config.clone(),
+            me,
+            ipam: ipam.clone(),
+            dataplane: dataplane.clone(),
+            conditions: conditions.clone(),
+            ledger_client,
+        });
+        tasks.add(sweep::run(sweeper.clone(), inputs.token));
+
+        let network_policy = Arc::new(NetworkPolicy {
+            config: config.clone(),
+            me,
+            mesh: mesh.clone(),
+            consensus: consensus.clone(),
+            dataplane: dataplane.clone(),
+            policy: policy.clone(),
+            feed: inputs.feed,
+        });
+        if let (Some(engine), Some((kube, events))) = (policy.clone(), inputs.kubernetes) {
+            tasks.add(remote_pod_lookup::run(engine, mesh, consensus.clone(), ipam.clone()));
+            tasks.add(policy_feed::run(network_policy.clone(), kube));
+            tasks.add(policy_feed::write_cache(network_policy.clone()));
+            tasks.add(policy_feed::publish_problems(network_policy.clone(), events));
+        }
+
+        let weave_ipam = Arc::new(WeaveIpam {
+            config: config.clone(),
+            consensus: consensus.clone(),
+            ipam: ipam.clone(),
+            dataplane: dataplane.clone(),
+            claims: claims.clone(),
+            publisher: publisher.clone(),
+        });
+        let attachments = Arc::new(Attachments {
+            publisher: publisher.clone(),
+            config,
+            me,
+            consensus,
+            ipam,
+            dataplane,
+            policy,
+            conditions,
+        });
+        Self { publisher, claims, leave, policy: network_policy, sweeper, attachments, weave_ipam }
+    }
+}

@@ -1,0 +1,18 @@
+//! Renders a node's [`weft_proto::api::Status`] for operators and monitoring systems.
+
+pub mod cluster;
+pub mod condition_docs;
+pub mod flows;
+pub mod metrics;
+pub mod policy;
+pub mod report;
+pub mod request_stats;
+pub mod screen;
+mod text;
+mod view;
+pub mod weave;
+
+pub use view::View;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,180 @@
+//! Keeps the old network's masquerading behavior, unless weft's own settings say otherwise.
+
+use std::net::IpAddr;
+
+use anyhow::{Context, Result};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use weft_config::{Config, Source};
+use weft_dataplane::takeover::EgressNat;
+use weft_host::files;
+use weft_proto::Family;
+
+use crate::survey::Plan;
+
+/// File in `STATE_DIR` that stores the masquerading behavior kept from the previous CNI plugin. It
+/// outlives `--finish`, and `--undo` removes it.
+const MASQUERADE_FILE: &str = "takeover-masquerade.json";
+const VARIABLES: [&str; 2] = ["MASQUERADE", "NO_MASQUERADE_CIDRS"];
+
+/// Which egress traffic of pods is masqueraded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Masquerading {
+    enabled: bool,
+    /// Destinations that see the pod's own address.
+    except: Vec<IpNet>,
+}
+
+impl Default for Masquerading {
+    fn default() -> Self {
+        Self { enabled: true, except: Vec::new() }
+    }
+}
+
+impl Masquerading {
+    /// Builds the simplest settings that exempt these destinations, for pods in `pod_cidrs`.
+    fn exempting(destinations: &[IpNet], pod_cidrs: &[IpNet]) -> Self {
+        let mut except = IpNet::aggregate(&destinations.to_vec());
+        let covers =
+            |pods: &IpNet| except.iter().any(|it| it.prefix_len() == 0 && it.contains(pods));
+        if pod_cidrs.iter().all(covers) {
+            return Self { enabled: false, except: Vec::new() };
+        }
+        // weft never masquerades multicast or traffic between pods.
+        except.retain(|cidr| {
+            !(cidr.network().is_multicast() || pod_cidrs.iter().any(|pods| pods.contains(cidr)))
+        });
+        Self { enabled: true, except }
+    }
+
+    fn configured(config: &Config) -> Self {
+        if config.masquerade {
+            Self::exempting(&config.no_masquerade_cidrs, &config.ranges)
+        } else {
+            Self { enabled: false, except: Vec::new() }
+        }
+    }
+
+    fn cidr_list(&self) -> String {
+        self.except.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns the environment variable that gives this behavior, as `NAME=value`.
+    fn setting(&self) -> String {
+        match (self.enabled, self.except.is_empty()) {
+            (false, _) => "MASQUERADE=off".to_owned(),
+            (true, true) => "MASQUERADE=on".to_owned(),
+            (true, false) => format!("NO_MASQUERADE_CIDRS={}", self.cidr_list()),
+        }
+    }
+
+    fn describe(&self) -> String {
+        match (self.enabled, self.except.is_empty()) {
+            (false, _) => "does not masquerade egress traffic".to_owned(),
+            (true, true) => "masquerades all egress traffic".to_owned(),
+            (true, false) => format!("does not masquerade traffic to {}", self.cidr_list()),
+        }
+    }
+}
+
+/// Returns true if the operator has set one of the masquerading variables.
+fn is_configured(config: &Config) -> bool {
+    config.values.iter().any(|value| {
+        VARIABLES.contains(&value.name) && matches!(value.source, Source::Env(_) | Source::Flag(_))
+    })
+}
+
+/// Reads how the node masquerades its pods, and adds the result to the plan.
+///
+/// `expected` says that the old network is set up to masquerade. Its rules may be missing all the
+/// same, because flannel removes them when it exits, and the bridge plugin adds them per pod.
+pub(crate) fn examine(config: &Config, expected: bool, plan: &mut Plan) -> Result<()> {
+    let mut exempt = Vec::new();
+    let (mut has_explicit_exemptions, mut has_other_exemptions) = (false, false);
+    for gateway in &plan.gateways {
+        let family = Family::of_net(gateway);
+        let addresses = plan.pods.iter().flat_map(|pod| &pod.alias.addresses).copied();
+        let pod = addresses.chain(gateway.hosts().nth(2)).find(|ip: &IpAddr| gateway.contains(ip));
+        let rules = EgressNat::read(pod.unwrap_or(gateway.addr()))?;
+        exempt.extend(rules.exempt(family));
+        has_explicit_exemptions |= rules.has_explicit_exemptions;
+        has_other_exemptions |= rules.has_other_exemptions;
+    }
+    let mut found = Masquerading::exempting(&exempt, &config.ranges);
+    found.enabled |= expected && !has_explicit_exemptions;
+    if has_other_exemptions && found.enabled {
+        plan.notes.push(
+            "a NAT postrouting rule accepts or SNATs traffic by interface, port or IP set, and weft's \
+             masquerading ignores it: if that rule is meant for pods, list its destinations in \
+             NO_MASQUERADE_CIDRS"
+                .to_owned(),
+        );
+    }
+    let (behavior, setting) = (found.describe(), found.setting());
+    if !is_configured(config) {
+        if found != Masquerading::default() {
+            plan.notes.push(format!(
+                "the old network {behavior}, and weft keeps that on this node; set {setting} so that \
+                 nodes added later do the same"
+            ));
+            plan.masquerading = Some(found);
+        }
+    } else if found != Masquerading::configured(config) {
+        plan.notes.push(format!(
+            "the old network {behavior}, but weft is configured differently and {}; {setting} alone \
+             keeps the old behavior",
+            Masquerading::configured(config).describe()
+        ));
+    }
+    Ok(())
+}
+
+/// Stores the previous CNI plugin's masquerading behavior for weft to keep, or removes the stored
+/// one.
+pub(crate) fn store(config: &Config, kept: Option<&Masquerading>) -> Result<()> {
+    let path = config.state_dir.join(MASQUERADE_FILE);
+    let written = match kept {
+        Some(kept) => files::replace_json(&path, kept),
+        None if path.exists() => files::remove(&path),
+        None => Ok(()),
+    };
+    written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Applies the behavior that a takeover has stored, unless the operator has configured masquerading.
+pub fn apply_stored(config: &mut Config) {
+    if is_configured(config) {
+        return;
+    }
+    let path = config.state_dir.join(MASQUERADE_FILE);
+    let kept = files::read_json_or_none::<Masquerading>(&path, "all egress traffic is masqueraded");
+    let Some(kept) = kept else { return };
+    let setting = kept.setting();
+    tracing::info!("keeping {setting} from the network that weft took over");
+    if let Some((name, value)) = setting.split_once('=') {
+        config.show_discovered(name, value.to_owned(), "takeover");
+    }
+    (config.masquerade, config.no_masquerade_cidrs) = (kept.enabled, kept.except);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exempt_destinations_become_the_simplest_setting() {
+        let cidrs = |text: &str| -> Vec<IpNet> {
+            text.split_whitespace().map(|cidr| cidr.parse().unwrap()).collect()
+        };
+        let (ipv4, dual) = ("10.244.0.0/16", "10.244.0.0/16 fd00::/56");
+        for (exempt, pods, setting) in [
+            ("10.244.0.0/16 224.0.0.0/4", ipv4, "MASQUERADE=on"),
+            ("0.0.0.0/0", ipv4, "MASQUERADE=off"),
+            ("0.0.0.0/0 ::/0", dual, "MASQUERADE=off"),
+            ("224.0.0.0/4 ::/0", dual, "NO_MASQUERADE_CIDRS=::/0"),
+            ("10.0.0.0/9 10.128.0.0/9", ipv4, "NO_MASQUERADE_CIDRS=10.0.0.0/8"),
+        ] {
+            assert_eq!(Masquerading::exempting(&cidrs(exempt), &cidrs(pods)).setting(), setting);
+        }
+    }
+}
