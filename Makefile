@@ -4,6 +4,7 @@
 #   make build                    the same, plus the tools for tests and benchmarks
 #   make test                     run all tests, including those with real packets (root or sudo);
 #                                 ARGS="faults:: chaos::" selects tests by name
+#   make test-quick ARGS=policy::   run system tests on an unoptimized, incremental build
 #   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run
 #   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
 #                                 DIR; PROXY=iptables: kube-proxy's mode; FAMILY=4 or 6: single stack
@@ -73,7 +74,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: pictures bench-ui release-check test-kernels build-tests
+.PHONY: pictures bench-ui release-check test-kernels test-quick build-tests
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -111,6 +112,18 @@ test:
 	else \
 	    set -x; bash tests/run.sh '$(CARGO_TEST)' $(ARGS) $$skip; \
 	fi
+
+# Builds only what the system tests run. The benchmarks and unit tests would be rebuilt after almost
+# every edit.
+test-quick: QUICK := --config .cargo/quick.toml --release --locked --workspace
+test-quick: export WEFT_BIN_DIR := $(CURDIR)/target/quick
+test-quick:
+	@bash tests/setup.sh test
+	cargo build $(QUICK) --bin agent --bin weft --bin e2e-server --bin weft-image --test system
+	@mkdir -p $(WEFT_BIN_DIR)
+	@cd target/$(TRIPLE)/release && ln -f agent weft e2e-server weft-image $(WEFT_BIN_DIR)
+	@skip=$$(bash tests/unsupported) && \
+	    bash tests/run.sh 'cargo test $(QUICK) --test system' $(ARGS) $$skip
 
 test-encryption: IN_VM := encryption:: nat::with_encryption
 test-cards: IN_VM := fast_path::cards
