@@ -135,8 +135,11 @@ impl IntentPublisher {
     /// Publishes changes of the leases that no request has published itself. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         let settle = async {
-            while self.started.elapsed() < MAX_SETTLING_PERIOD {
+            let mut is_settling = true;
+            while is_settling {
                 tokio::time::sleep(SETTLING_PUBLISH_INTERVAL).await;
+                // Check first, so that the last intent is computed after the period has ended.
+                is_settling = self.started.elapsed() < MAX_SETTLING_PERIOD;
                 self.publish_intent();
             }
         };

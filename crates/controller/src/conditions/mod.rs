@@ -110,7 +110,7 @@ pub(crate) fn startup_blocked(kube: &Kube, what: &str, error: &KubeError) -> Con
                 .unwrap_or(
                     "check that the API server is running; if this is a Service address, this \
                      node needs a default route and kube-proxy (`kubectl -n kube-system get pod \
-                     -o wide -l k8s-controller=kube-proxy`); or set KUBE_APISERVER to the API server's \
+                     -o wide -l k8s-app=kube-proxy`); or set KUBE_APISERVER to the API server's \
                      own address",
                 )
                 .to_owned(),

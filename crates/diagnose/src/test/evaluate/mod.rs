@@ -236,7 +236,7 @@ impl Test {
     fn check_servers(&self) -> Vec<Check> {
         const KUBE_PROXY_HINT: &str =
             "check kube-proxy on these nodes: `kubectl -n kube-system get pod -o wide`";
-        const DNS_HINT: &str = "`kubectl -n kube-system get pod -l k8s-diagnostics=kube-dns -o wide` shows the DNS servers; \
+        const DNS_HINT: &str = "`kubectl -n kube-system get pod -l k8s-app=kube-dns -o wide` shows the DNS servers; \
              use --name to query a different name";
         const EXTERNAL_HINT: &str = "try connecting from the host of an affected node: if that works, check masquerading \
              and firewalls on that node; for a service, check kube-proxy and the service's \
