@@ -11,25 +11,13 @@
 //! to the old one. Unknown kinds are skipped.
 
 use bincode::Options;
-use serde::{Serialize, de::DeserializeOwned};
+
+use crate::wire::v1::Failure;
+pub use crate::wire::{MAX_PAYLOAD, Message};
 
 /// Length of the frame header in bytes.
 pub const HEADER_LEN: usize = 12;
-/// Maximum payload length of a frame of any kind.
-pub const MAX_PAYLOAD: usize = 8 << 20;
 const MAGIC: [u8; 2] = *b"WF";
-
-/// A message type that can be encoded in a frame.
-pub trait Message: Serialize + DeserializeOwned {
-    /// Number that identifies this message type on the wire. It is never reused.
-    const KIND: u16;
-    /// Version of the payload's layout.
-    const VERSION: u8;
-    /// Maximum payload length of this kind in bytes, at most [`MAX_PAYLOAD`].
-    const LIMIT: usize;
-    /// Name used in logs and errors.
-    const NAME: &'static str;
-}
 
 /// A frame whose payload is still encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,6 +81,13 @@ pub enum FrameError {
         /// The bincode error.
         why: String,
     },
+}
+
+/// Reports an undecodable request as `BAD_REQUEST`.
+impl From<FrameError> for Failure {
+    fn from(error: FrameError) -> Self {
+        Self { code: Self::BAD_REQUEST, message: error.to_string() }
+    }
 }
 
 /// Returns the bincode options that weft uses everywhere: little-endian varints, no trailing bytes

@@ -128,7 +128,7 @@ mod tests {
         let all = parse_targets("info, weft_agent::mesh=Debug,quinn=off,hyper,").unwrap();
         let enables = |target, level: L| all.would_enable(target, &level.into_level().unwrap());
         assert!(enables("weft_agent::daemon", L::INFO) && !enables("weft_agent::daemon", L::DEBUG));
-        assert!(enables("weft_mesh::transport::conn", L::DEBUG) && !enables("weft_mesh", L::TRACE));
+        assert!(enables("weft_mesh::tasks::conn", L::DEBUG) && !enables("weft_mesh", L::TRACE));
         assert!(!enables("quinn", L::ERROR) && enables("hyper", L::TRACE));
         let all =
             parse_targets("warn,weft_agent=debug,weft_agent::ipam_service::journal=trace").unwrap();

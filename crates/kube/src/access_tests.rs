@@ -5,7 +5,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
 use super::*;
-use crate::connect::{build_client, format_error_chain};
+use crate::connect::build_client;
+use crate::error::format_error_chain;
 use crate::fallback::Connectivity;
 use weft_testkit::TempDir;
 

@@ -148,22 +148,6 @@ fn join_host_port(host: &str, port: u16) -> String {
     }
 }
 
-/// Formats an error with its chain of causes, omitting repeated text. The outermost error alone
-/// says little.
-pub fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
-            text.push_str(": ");
-            text.push_str(&more);
-        }
-        cause = error.source();
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

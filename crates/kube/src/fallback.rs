@@ -26,8 +26,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tower::{BoxError, Service};
 
+use super::error::NoConnection;
 use super::outage::{OutageEndSignal, Outages};
-use super::{connect, retry_after, timing};
+use super::{error, retry_after, timing};
 use weft_host::lock;
 use weft_host::lookup::Resolver;
 
@@ -221,11 +222,6 @@ impl Connectivity {
     }
 }
 
-/// None of the API server's addresses accepted a connection.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct NoConnection(String);
-
 /// Resolves the API server's host name, if its address is not an IP address.
 #[derive(Debug, Clone)]
 struct DnsResolver;
@@ -309,10 +305,10 @@ async fn connect_one(
             Endpoint::Configured => configured,
             Endpoint::Listed(endpoint) => format!("http://{endpoint}")
                 .parse::<Uri>()
-                .map_err(|e| connect::format_error_chain(&e))?,
+                .map_err(|e| error::format_error_chain(&e))?,
         };
-        poll_fn(|cx| tcp.poll_ready(cx)).await.map_err(|e| connect::format_error_chain(&e))?;
-        tcp.call(target).await.map_err(|e| connect::format_error_chain(&e))
+        poll_fn(|cx| tcp.poll_ready(cx)).await.map_err(|e| error::format_error_chain(&e))?;
+        tcp.call(target).await.map_err(|e| error::format_error_chain(&e))
     };
     let attempt = tokio::time::timeout(timeout, attempt).await;
     (

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::Api;
 
 use super::Kube;
-use super::request::ApiPermission;
+use super::permission::ApiPermission;
 
 const GET: ApiPermission = ApiPermission::cluster("get", "namespaces");
 /// The namespace whose UID identifies a Kubernetes cluster, because it exists for the cluster's

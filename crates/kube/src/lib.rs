@@ -18,6 +18,7 @@ mod connect;
 pub mod contacts;
 pub mod departed;
 mod endpoints;
+mod error;
 pub mod event_queue;
 pub mod events;
 mod fallback;
@@ -31,6 +32,7 @@ pub mod mounts;
 pub mod node;
 pub mod nodes;
 mod outage;
+mod permission;
 mod pod_cidr;
 mod pod_names;
 pub mod proxy;
@@ -45,9 +47,10 @@ mod services;
 pub mod timing;
 pub mod watch;
 
-pub use connect::{ConnectError, format_error_chain};
+pub use connect::ConnectError;
+pub use error::{KubeError, format_error_chain, hint_for_error};
 pub use outage::OutageEndSignal;
-pub use request::{ApiPermission, KubeError, hint_for_error};
+pub use permission::ApiPermission;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

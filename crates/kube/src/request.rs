@@ -3,160 +3,17 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use super::fallback::NoConnection;
+use super::Kube;
+use super::error::KubeError;
+use super::permission::ApiPermission;
 use super::request_stats::StatusChange;
 use super::watch::Outcome;
-use super::{Kube, connect};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a request whose response is not essential.
 const OPTIONAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper limit on the `Retry-After` delay that an overloaded server can request.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
-
-/// Error message for a 401 response.
-const UNAUTHORIZED_MESSAGE: &str = "the API server rejects this agent's credentials: its certificate or token has expired or is \
-     invalid";
-
-/// Returns a hint for a failed request, if the fix is something other than restoring the API
-/// server. `why` is the error's text, because that is all that watches and the status keep.
-pub fn hint_for_error(why: &str) -> Option<&'static str> {
-    if why.contains(UNAUTHORIZED_MESSAGE) {
-        return Some(
-            "renew the credentials in KUBECONFIG, if it is set; compare `date` on both machines",
-        );
-    }
-    // These are rustls's messages. A test checks that they have not changed.
-    let validity_errors = ["certificate expired", "certificate not valid yet"];
-    validity_errors
-        .iter()
-        .any(|phrase| why.contains(phrase))
-        .then_some("check this node's clock (`date`), then the API server's certificate")
-}
-
-/// The RBAC permission that a request needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ApiPermission {
-    /// `get`, `list`, `create`, `patch`, `update`, `watch`.
-    pub verb: &'static str,
-    /// API group, or empty for the core group.
-    pub group: &'static str,
-    /// `nodes`, `nodes/status`, ….
-    pub resource: &'static str,
-    /// True if scoped to the agent's namespace, false if cluster-wide.
-    pub namespaced: bool,
-}
-
-impl ApiPermission {
-    /// Creates a cluster-wide permission in the core API group.
-    pub const fn cluster(verb: &'static str, resource: &'static str) -> Self {
-        Self { verb, group: "", resource, namespaced: false }
-    }
-
-    /// Creates a permission in the core API group, scoped to the agent's namespace.
-    pub const fn in_namespace(verb: &'static str, resource: &'static str) -> Self {
-        Self { verb, group: "", resource, namespaced: true }
-    }
-
-    /// Creates a cluster-wide permission in the given API group.
-    pub const fn in_group(verb: &'static str, group: &'static str, resource: &'static str) -> Self {
-        Self { verb, group, resource, namespaced: false }
-    }
-
-    /// Formats the RBAC rule that grants this permission.
-    pub fn rule(&self, namespace: &str) -> String {
-        format!(
-            "{} rule {{apiGroups: [\"{}\"], resources: [\"{}\"], verbs: [\"{}\"]}}{}",
-            if self.namespaced { "Role" } else { "ClusterRole" },
-            self.group,
-            self.resource,
-            self.verb,
-            if self.namespaced { format!(" in namespace {namespace}") } else { String::new() }
-        )
-    }
-}
-
-impl std::fmt::Display for ApiPermission {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {}", self.verb, self.resource)?;
-        if self.group.is_empty() { Ok(()) } else { write!(f, ".{}", self.group) }
-    }
-}
-
-/// Why an API request failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum KubeError {
-    /// No connection could be established: the server is not listening (yet), or there is no route
-    /// to it.
-    #[error("{0}")]
-    ConnectFailed(String),
-    /// No usable response: the request timed out, or the server is overloaded or starting.
-    #[error("{0}")]
-    Unavailable(String),
-    /// 403.
-    #[error("the API server denied the request: {0}")]
-    Forbidden(String),
-    /// 401.
-    #[error("{UNAUTHORIZED_MESSAGE} ({0})")]
-    Unauthorized(String),
-    /// 404, or the namespace is terminating and nothing can be created in it.
-    #[error("not found: {0}")]
-    NotFound(String),
-    /// 409: another client wrote the object first.
-    #[error("conflicting update: {0}")]
-    Conflict(String),
-    /// Any other status code.
-    #[error("the API server returned {0}: {1}")]
-    Other(u16, String),
-}
-
-/// Returns true if no connection could be established.
-fn is_connect_failure(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut causes = std::iter::successors(Some(error), |error| error.source());
-    causes.any(<dyn std::error::Error>::is::<NoConnection>)
-}
-
-/// Returns true if a create request failed because the namespace is terminating. The API server
-/// reports this as 403, like a missing permission, although authorization has succeeded.
-fn is_terminating(status: &kube::core::Status) -> bool {
-    let mut causes = status.details.iter().flat_map(|details| &details.causes);
-    causes.any(|cause| cause.reason == "NamespaceTerminating")
-        || status.message.ends_with("because it is being terminated")
-}
-
-impl KubeError {
-    /// Returns true if the error affects every request and may resolve by itself.
-    pub fn is_outage(&self) -> bool {
-        matches!(self, Self::Unavailable(_) | Self::ConnectFailed(_))
-    }
-
-    /// Converts the client's error, and also returns the status code for the request statistics.
-    fn classify(error: &kube::Error) -> (Self, String) {
-        let kube::Error::Api(status) = error else {
-            let why = connect::format_error_chain(error);
-            let error = if is_connect_failure(error) {
-                Self::ConnectFailed(why)
-            } else {
-                Self::Unavailable(why)
-            };
-            return (error, "-".to_owned());
-        };
-        let message = if status.message.is_empty() { &status.reason } else { &status.message };
-        let code = status.code;
-        let error = match code {
-            403 if is_terminating(status) => Self::NotFound(message.clone()),
-            401 => Self::Unauthorized(message.clone()),
-            403 => Self::Forbidden(message.clone()),
-            404 => Self::NotFound(message.clone()),
-            409 => Self::Conflict(message.clone()),
-            429 | 500..=599 => {
-                Self::Unavailable(format!("the API server returned {code}: {message}"))
-            }
-            _ => Self::Other(code, message.clone()),
-        };
-        (error, code.to_string())
-    }
-}
 
 impl Kube {
     /// Sends a request with a 10 s timeout, counts it, and records its outcome.
@@ -297,6 +154,8 @@ mod tests {
 
     use super::*;
     use crate::access::Access;
+    use crate::connect;
+    use crate::error::hint_for_error;
     use crate::fallback::Connectivity;
 
     #[test]

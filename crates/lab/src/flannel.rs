@@ -9,11 +9,10 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use weft_proto::Family;
 
+pub use super::cni_cache::CACHE_DIR_NAME;
+use super::cni_cache::write_cni_cache;
 use super::netns::Netns;
-use super::previous_cni::write_cni_cache;
 use super::topology::{NodePlan, PodPlan, Topology};
-
-pub use super::previous_cni::CACHE_DIR_NAME;
 
 /// The pod CIDR. Node N has 10.244.N.0/24.
 pub const RANGE: &str = "10.244.0.0/16";

@@ -5,17 +5,14 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::Result;
-use serde_json::{Value, json};
 use weft_proto::Family;
 
+use super::cni_cache::CACHE_DIR_NAME;
 use super::flannel::{self, Flannel};
 use super::netns::Netns;
 use super::topology::{NodePlan, PodPlan, Topology};
-use super::weave;
 use super::weaver::Weaver;
-
-/// Subdirectory of a node's directory that is used as `CNI_CACHE_DIR`.
-pub const CACHE_DIR_NAME: &str = "cni";
+use super::{weave, weaver};
 
 /// A CNI plugin that weft can migrate from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -45,7 +42,7 @@ impl PreviousCni {
         match self {
             Self::Flannel | Self::Canal => flannel::RANGE,
             Self::FlannelDualStack => flannel::RANGES,
-            Self::Weave => weave::RANGE,
+            Self::Weave => weaver::RANGE,
         }
     }
 
@@ -118,24 +115,4 @@ impl PreviousCni {
         let is_pod_link = |link: &&str| link.contains(marker) && !link.contains(": vethwe-bridge");
         Ok(links.lines().filter(is_pod_link).count())
     }
-}
-
-/// Writes the cache entry that a container runtime keeps for a CNI result.
-pub(super) fn write_cni_cache(
-    directory: &Path,
-    plan: &PodPlan,
-    network: &str,
-    result: &Value,
-) -> Result<()> {
-    let cached = json!({
-        "kind": "cniCacheV1", "containerId": plan.container_id, "ifName": "eth0",
-        "networkName": network,
-        "cniArgs": [
-            ["K8S_POD_NAMESPACE", "default"], ["K8S_POD_NAME", plan.name],
-            ["K8S_POD_UID", format!("uid-{}", plan.name)]
-        ],
-        "result": result
-    });
-    let file = format!("results/{network}-{}-eth0", plan.container_id);
-    Ok(fs::write(directory.join(CACHE_DIR_NAME).join(file), cached.to_string())?)
 }

@@ -1,5 +1,7 @@
 //! The lifecycle of a lab: setup, verification, supervision and teardown.
 
+mod takeover;
+
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -16,10 +18,10 @@ use super::pods::Shim;
 use super::previous_cni::PreviousCni;
 use super::progress::{scaled_timeout, summarize_waiting};
 use super::report::{self, NodeRow, RttMatrix};
-use super::takeover::Traffic;
 use super::topology::{NodePlan, PodPlan, Topology};
 use super::weaver::Weaver;
 use super::{is_interrupted, probe, settings, terminal};
+use crate::up::takeover::Traffic;
 use weft_config::ProcessEnv;
 use weft_host::files;
 use weft_host::text::{join_first, pluralize};

@@ -7,29 +7,15 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde_json::json;
 
+use super::cni_cache::write_cni_cache;
 use super::http;
 use super::netns::Netns;
-use super::previous_cni::write_cni_cache;
 use super::topology::{NodePlan, PodPlan, Topology};
-use super::weaver::{API_ADDR, Weaver};
-
-/// The pod CIDR.
-pub const RANGE: &str = "10.32.0.0/12";
+use super::weaver::{API_ADDR, Weaver, first_address, peer_name};
 
 /// Environment variables that weft's agents need to run alongside Weave Net.
 pub const AGENT_ENV: [(&str, &str); 3] =
     [("MESH_PORT", "6793"), ("VXLAN_PORT", "6794"), ("HTTP_ADDR", "127.0.0.1:6794")];
-
-/// Number of addresses that each node owns.
-pub(super) const ADDRESSES_PER_NODE: u32 = 1 << 12;
-
-/// Returns the first address that a node owns.
-pub(super) fn first_address(number: usize) -> Ipv4Addr {
-    let [start, number] = [0x0a20_0000, u32::try_from(number).unwrap_or(u32::MAX)];
-    Ipv4Addr::from(
-        number.saturating_sub(1).saturating_mul(ADDRESSES_PER_NODE).saturating_add(start),
-    )
-}
 
 /// Connects a node to the other nodes, and writes Weave Net's CNI configuration to `file`. The mock
 /// daemon serves requests until the returned value is dropped.
@@ -106,10 +92,4 @@ fn allocate_address(host: &Netns, container: &str) -> Result<IpAddr> {
     let text = response.text();
     let address = text.split('/').next().and_then(|address| address.parse().ok());
     address.with_context(|| format!("no address for {container}: {text}"))
-}
-
-/// Returns a node's peer name. Weave Net uses the MAC address of the node's bridge.
-pub(super) fn peer_name(number: usize) -> String {
-    let [high, low] = u16::try_from(number).unwrap_or(0).to_be_bytes();
-    format!("02:00:00:00:{high:02x}:{low:02x}")
 }

@@ -12,7 +12,25 @@ use nix::sys::socket::{Shutdown, shutdown};
 use serde_json::{Value, json};
 
 use super::netns::Netns;
-use super::weave::{ADDRESSES_PER_NODE, first_address, peer_name};
+
+/// The pod CIDR.
+pub const RANGE: &str = "10.32.0.0/12";
+/// Number of addresses that each node owns.
+pub(super) const ADDRESSES_PER_NODE: u32 = 1 << 12;
+
+/// Returns the first address that a node owns.
+pub(super) fn first_address(number: usize) -> Ipv4Addr {
+    let [start, number] = [0x0a20_0000, u32::try_from(number).unwrap_or(u32::MAX)];
+    Ipv4Addr::from(
+        number.saturating_sub(1).saturating_mul(ADDRESSES_PER_NODE).saturating_add(start),
+    )
+}
+
+/// Returns a node's peer name. Weave Net uses the MAC address of the node's bridge.
+pub(super) fn peer_name(number: usize) -> String {
+    let [high, low] = u16::try_from(number).unwrap_or(0).to_be_bytes();
+    format!("02:00:00:00:{high:02x}:{low:02x}")
+}
 
 /// Address of the daemon's HTTP API.
 pub const API_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6784);
@@ -55,9 +73,9 @@ impl WeaverState {
     /// Starts the daemon. Like the real one, it refuses to start if a route to part of its pod CIDR
     /// does not use its bridge.
     pub fn serve(mut self, netns: &Netns) -> Result<Weaver> {
-        let routes = netns.exec(&["ip", "-4", "route", "show", "root", super::weave::RANGE])?;
+        let routes = netns.exec(&["ip", "-4", "route", "show", "root", RANGE])?;
         let other = routes.lines().find(|route| !route.contains("dev weave "));
-        ensure!(other.is_none(), "{} overlaps with {other:?}", super::weave::RANGE);
+        ensure!(other.is_none(), "{RANGE} overlaps with {other:?}");
         let any = |port| (Ipv4Addr::UNSPECIFIED, port);
         let ports = || {
             let tcp =
@@ -161,7 +179,7 @@ impl WeaverState {
         let entries: Vec<Value> = (1..=self.nodes).map(share).collect();
         json!({
             "Router": {"Name": peer_name(self.number), "Port": CONTROL_PORT, "Encryption": self.has_password},
-            "IPAM": {"Range": super::weave::RANGE, "Entries": entries}
+            "IPAM": {"Range": RANGE, "Entries": entries}
         })
     }
 }

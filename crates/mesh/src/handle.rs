@@ -17,14 +17,14 @@ use weft_proto::wire::v1::{Ack, Failure, LedgerHead, NodeRecord};
 
 use super::net::{CallError, Liveness, MeshView, PeerNet, Service};
 use super::state::{State, lock, read};
-use crate::dialling::dialer::get_or_dial;
+use super::tasks::send::RequestError;
 use crate::dialling::targets::{self, Phase, Target};
 use crate::membership::duplicate_identity::DuplicateIdentity;
 use crate::membership::swim::Input;
-use crate::membership::task;
 use crate::records::ledger_heads::HeadCallback;
+use crate::tasks::dialer::get_or_dial;
+use crate::tasks::{membership, send};
 use crate::transport::auth::ClusterKeys;
-use crate::transport::conn::{self, RequestError};
 use crate::transport::rejections::PeerRejection;
 use crate::transport::side_path::SidePath;
 use futures_util::future::BoxFuture;
@@ -428,7 +428,7 @@ impl PeerNet for MeshHandle {
                 };
                 conn.record_use(request.kind);
                 let remaining = timeout.saturating_sub(start.elapsed());
-                match conn::request(&conn, &request, remaining).await {
+                match send::request(&conn, &request, remaining).await {
                     Ok(response) if response.is::<Failure>() => {
                         return Err(CallError::Rejected(response.decode()?));
                     }
@@ -448,7 +448,7 @@ impl PeerNet for MeshHandle {
     }
 
     fn notify(&self, to: NodeId, frame: Frame) {
-        task::notify(&self.state, to, frame);
+        membership::notify(&self.state, to, frame);
     }
 
     fn update_record(&self, change: Box<dyn FnOnce(&mut NodeRecord) + Send>) {

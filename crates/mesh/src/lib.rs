@@ -23,6 +23,7 @@ pub mod nat;
 pub mod net;
 pub mod records;
 pub mod state;
+pub mod tasks;
 #[cfg(test)]
 mod tests;
 pub mod transport;
@@ -31,12 +32,13 @@ pub use crate::dialling::density::MAX_FULL_MESH_SIZE;
 pub use crate::membership::duplicate_identity::DuplicateIdentity;
 pub use crate::records::ledger_heads::HeadCallback;
 pub use crate::transport::rejections::PeerRejection;
-use dialling::{dialer, targets};
+use dialling::targets;
 pub use handle::MeshHandle;
 pub use identity::{Identity, IdentityError};
-use membership::{duplicate_identity, task};
-use records::{ledger_heads, sync, table};
-use transport::{auth, endpoint, handshake, runtime, tls};
+use membership::duplicate_identity;
+use records::{ledger_heads, table};
+use tasks::{dialer, handshake, sync};
+use transport::{auth, endpoint, runtime, tls};
 
 /// Startup configuration of the mesh.
 #[derive(Debug, Clone)]
@@ -219,12 +221,12 @@ impl Mesh {
         state.refresh_view();
         let tasks = vec![
             spawn(handshake::accept_loop(Arc::clone(&state))),
-            spawn(task::run(Arc::clone(&state), swim_inputs)),
+            spawn(tasks::membership::run(Arc::clone(&state), swim_inputs)),
             spawn(sync::rumor_loop(Arc::clone(&state))),
             spawn(sync::anti_entropy_loop(Arc::clone(&state))),
             spawn(dialer::targets_loop(Arc::clone(&state))),
             spawn(dialer::maintain_loop(Arc::clone(&state))),
-            spawn(transport::relay::send_loop(
+            spawn(tasks::relay::send_loop(
                 Arc::clone(&state),
                 state.transport.side_path.open_relay_queue(),
             )),

@@ -10,7 +10,7 @@ use weft_proto::wire::v1::{DialBack, DialBackReply};
 use crate::MeshHandle;
 use crate::net::PeerNet;
 use crate::state::lock;
-use crate::transport::relay::DIAL_BACK_TIMEOUT;
+use crate::tasks::relay::DIAL_BACK_TIMEOUT;
 
 /// A direct connection, that is, one not relayed by another agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,7 +19,6 @@ pub mod nflog;
 #[doc(hidden)]
 pub mod nft;
 pub mod objects;
-mod selector;
 pub mod state;
 mod tcp_reset;
 pub mod verdict;

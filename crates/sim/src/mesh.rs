@@ -32,23 +32,22 @@ use weft_cluster::consensus::inspect::{parse_vote_request, parse_vote_response};
 use weft_host::machine;
 use weft_mesh::dialling::backoff::retry_delay;
 use weft_mesh::dialling::density::MAX_DIALS_PER_ROUND;
-use weft_mesh::dialling::dialer::{MAINTENANCE_INTERVAL, MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
 use weft_mesh::membership::duplicate_identity::{
     CloneRejections, DuplicateIdentity, IdentityHolders,
 };
 use weft_mesh::membership::recent_cluster::RecentClusterMember;
 use weft_mesh::membership::swim::{ANNOUNCE_INTERVAL, Input, Swim};
-use weft_mesh::membership::task::DEAD_CHECK_TIMEOUT;
 use weft_mesh::net::{Liveness, Member, MeshView, PeerNet, Service};
 use weft_mesh::records::ledger_heads::{HeadCallback, LedgerHeadListener};
-use weft_mesh::records::sync::{
-    COALESCE_DELAY, FAN_OUT, MAX_VERIFIES_PER_ROUND, SYNC_TIMEOUT, rumors, sync_interval,
-};
 use weft_mesh::records::table::Records;
 use weft_mesh::state::{MAX_EAGER_VIEW_MEMBERS, VIEW_DELAY_PER_MEMBER, lock, read};
+use weft_mesh::tasks::dialer::{MAINTENANCE_INTERVAL, MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
+use weft_mesh::tasks::membership::DEAD_CHECK_TIMEOUT;
+use weft_mesh::tasks::sync::{
+    COALESCE_DELAY, FAN_OUT, MAX_VERIFIES_PER_ROUND, SYNC_TIMEOUT, rumors, sync_interval,
+};
 use weft_mesh::transport::auth::{LocalInfo, check_peer};
-use weft_mesh::transport::handshake::HANDSHAKE_TIMEOUT;
-use weft_mesh::transport::tls::QUIC_IDLE_TIMEOUT;
+use weft_mesh::transport::tls::{HANDSHAKE_TIMEOUT, QUIC_IDLE_TIMEOUT};
 
 /// Maximum number of concurrent anti-entropy exchanges, as in `mesh::start`.
 const MAX_CONCURRENT_SYNCS: usize = 2;

@@ -6,8 +6,7 @@ use ipnet::IpNet;
 use serde_json::{Map, Value};
 
 use super::error::{CniError, code};
-use super::json::{boolean, decode_error, get, list, number, object, string};
-use super::result::parse_field;
+use super::json::{boolean, decode_error, get, list, number, object, parse_field, string};
 use super::version::SpecVersion;
 use crate::api::PortMapping;
 use crate::attachment::AttachmentKey;

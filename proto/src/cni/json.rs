@@ -94,6 +94,19 @@ pub(super) fn list<'a>(
     }
 }
 
+/// Parses a key whose value is an address or a prefix. An empty string counts as absent.
+pub(super) fn parse_field<T: std::str::FromStr>(
+    item: &Map<String, Value>,
+    key: &str,
+    path: &str,
+) -> Result<Option<T>, CniError> {
+    let text = string(item, key, path)?;
+    if text.is_empty() {
+        return Ok(None);
+    }
+    text.parse().map(Some).map_err(|_| decode_error(&format!("{path}{key} {text:?}"), "an address"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

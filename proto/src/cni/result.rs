@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use super::conf::RouteConf;
 use super::error::CniError;
-use super::json::{decode_error, list, number, string};
+use super::json::{decode_error, list, number, parse_field, string};
 use super::version::SpecVersion;
 
 /// The result of an ADD, or a parsed `prevResult`.
@@ -208,19 +208,6 @@ fn parse_route(item: &Map<String, Value>, path: &str) -> Result<Route, CniError>
         gw: parse_field(item, "gw", path)?,
         table: number(item, "table", path)?.and_then(|n| u32::try_from(n).ok()),
     })
-}
-
-/// Parses a key whose value is an address or a prefix. An empty string counts as absent.
-pub(super) fn parse_field<T: std::str::FromStr>(
-    item: &Map<String, Value>,
-    key: &str,
-    path: &str,
-) -> Result<Option<T>, CniError> {
-    let text = string(item, key, path)?;
-    if text.is_empty() {
-        return Ok(None);
-    }
-    text.parse().map(Some).map_err(|_| decode_error(&format!("{path}{key} {text:?}"), "an address"))
 }
 
 /// A JSON object with its path, for error messages.

@@ -2,7 +2,23 @@
 
 pub mod v1;
 
-use crate::frame::{MAX_PAYLOAD, Message};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Maximum payload length of a frame of any kind.
+pub const MAX_PAYLOAD: usize = 8 << 20;
+
+/// A message type that can be encoded in a frame.
+pub trait Message: Serialize + DeserializeOwned {
+    /// Number that identifies this message type on the wire. It is never reused.
+    const KIND: u16;
+    /// Version of the payload's layout.
+    const VERSION: u8;
+    /// Maximum payload length of this kind in bytes, at most [`MAX_PAYLOAD`].
+    const LIMIT: usize;
+    /// Name used in logs and errors.
+    const NAME: &'static str;
+}
 
 /// The kind number and maximum payload length of messages that have no struct in this crate. Kind
 /// 34 is the ledger snapshot of `weft-ipam`. Kind 20 was the full list of records, and can be

@@ -6,7 +6,6 @@ use ipnet::IpNet;
 use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
-use crate::frame::FrameError;
 use crate::id::{BootstrapId, ClusterId, NodeId, RaftId};
 use crate::ledger::{Command, Op, Outcome};
 use crate::names::{MESH_PORT, virtual_address};
@@ -90,13 +89,6 @@ impl Failure {
     pub const EVICTED: u16 = 10;
     /// An internal error occurred on the serving side.
     pub const INTERNAL: u16 = 11;
-}
-
-/// Reports an undecodable request as `BAD_REQUEST`.
-impl From<FrameError> for Failure {
-    fn from(error: FrameError) -> Self {
-        Self { code: Self::BAD_REQUEST, message: error.to_string() }
-    }
 }
 
 /// A success response without data.

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use weft_lab::previous_cni::CACHE_DIR_NAME;
+use weft_lab::cni_cache::CACHE_DIR_NAME;
 use weft_lab::{http, weaver};
 use weft_proto::api::{Condition, Health, Reason};
 use weft_tests::pinger::Pinger;

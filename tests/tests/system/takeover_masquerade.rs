@@ -4,8 +4,8 @@ use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use anyhow::ensure;
+use weft_lab::cni_cache::CACHE_DIR_NAME;
 use weft_lab::netns::Netns;
-use weft_lab::previous_cni::CACHE_DIR_NAME;
 use weft_tests::previous_cni::PreviousCni;
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 

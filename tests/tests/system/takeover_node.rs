@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
-use weft_lab::previous_cni::CACHE_DIR_NAME;
+use weft_lab::cni_cache::CACHE_DIR_NAME;
 use weft_proto::api::NodeTakeover;
 use weft_tests::previous_cni::{self, PreviousCni};
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};

@@ -7,8 +7,8 @@ use std::process::Output;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use weft_lab::cni_cache::CACHE_DIR_NAME;
 use weft_lab::pods::{CniCall, Shim};
-use weft_lab::previous_cni::CACHE_DIR_NAME;
 use weft_tests::previous_cni::{self, PreviousCni, PreviousCniSetup};
 use weft_tests::{Cluster, Node, WAIT_TIMEOUT, wait_until};
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use weft_lab::cni_cache::CACHE_DIR_NAME;
 use weft_lab::netns::Netns;
 use weft_lab::pods::{CniCall, Shim};
-use weft_lab::previous_cni::CACHE_DIR_NAME;
 use weft_lab::topology::PodPlan;
 use weft_proto::api::{LeaseInfo, Reason, Stage};
 use weft_tests::previous_cni::{self, OldPod, PreviousCni, PreviousCniSetup};

@@ -6,6 +6,8 @@ use weft_proto::id::ClusterId;
 use weft_proto::wire::v1::BootstrapQuery;
 
 use super::*;
+use crate::consensus::bootstrap_step::{Step, next_step};
+use crate::consensus::wait_reasons::{QueryRound, WaitReason};
 
 fn plan(members: &[&str], mine: &str) -> BootstrapPlan {
     BootstrapMode::MemberList {

@@ -12,9 +12,8 @@ use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome, Rejection, format_ranges};
 use weft_proto::wire::v1::{BootstrapQuery, BootstrapState, LedgerHead};
 
-use super::bootstrap::{
-    PeerResponse, STARTUP_GRACE_PERIOD, Step, check_seat_claim, next_step, truncate_members,
-};
+use super::bootstrap::{PeerResponse, check_seat_claim, truncate_members};
+use super::bootstrap_step::{STARTUP_GRACE_PERIOD, Step, next_step};
 use super::core::{Core, RunningEngine};
 use super::error::ConsensusError;
 use super::store::SeatAssignment;

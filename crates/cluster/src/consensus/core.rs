@@ -17,12 +17,13 @@ use weft_proto::wire::v1::LedgerHead;
 
 use super::bootstrap::{BootstrapMode, BootstrapPlan};
 use super::error::{ConsensusError, StoreError};
+use super::machine::Machine;
 use super::network::Network;
-use super::propose::TimedOutRequests;
 use super::replica::Replica;
 pub(crate) use super::running::RunningEngine;
 use super::seats::Seats;
-use super::store::{Db, LogStore, Machine, SeatAssignment};
+use super::store::{Db, LogStore, SeatAssignment};
+use super::timed_out::TimedOutRequests;
 use super::types::{Engine, position};
 use super::voters::{MembershipView, NodeLifetime};
 use super::wait_reasons::WaitReason;

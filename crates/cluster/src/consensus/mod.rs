@@ -13,6 +13,7 @@
 //! or learner), identified by a `RaftId`.
 
 mod bootstrap;
+mod bootstrap_step;
 mod bootstrapper;
 mod core;
 mod driver;
@@ -22,6 +23,7 @@ mod handle;
 #[doc(hidden)]
 pub mod inspect;
 mod ledger_clock;
+mod machine;
 mod network;
 mod propose;
 mod recover;
@@ -34,6 +36,7 @@ mod store;
 mod sync;
 #[cfg(test)]
 pub(crate) mod tests;
+mod timed_out;
 #[doc(hidden)]
 pub mod types;
 mod voters;
@@ -43,8 +46,9 @@ pub use self::core::ConsensusConfig;
 pub use bootstrap::BootstrapMode;
 pub use error::{ConsensusError, ProposeError, StoreError};
 pub use handle::{Consensus, ConsensusHandle};
-pub use recover::{RECOVERY_JUMP, RecoverError};
+pub use recover::RecoverError;
 pub use service::KINDS;
+pub use types::RECOVERY_JUMP;
 pub use voters::NodeLifetime;
 
 /// Time after which a dead voter is replaced.

@@ -18,11 +18,10 @@ use weft_proto::wire::v1::{Failure, Raft, RaftReply};
 
 use super::core::RunningEngine;
 use super::error::{failure, internal};
-use super::recover::is_recovery_jump;
 use super::replica::Replica;
 use super::seats::Seats;
 use super::store::SeatAssignment;
-use super::types::{LogId, Seat, TypeConfig, Vote, decode, encode};
+use super::types::{LogId, Seat, TypeConfig, Vote, decode, encode, is_recovery_jump};
 use weft_host::machine;
 use weft_mesh::net::PeerNet;
 

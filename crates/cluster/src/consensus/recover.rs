@@ -18,16 +18,16 @@ use weft_proto::ledger::Op;
 use super::core::{Core, RunningEngine};
 use super::error::ConsensusError;
 use super::store::{Reset, SeatAssignment};
-use super::types::{LogId, Seat, SnapshotMeta, StoredMembership, Vote, seat_of_node};
+use super::types::{
+    LogId, RECOVERY_JUMP, Seat, SnapshotMeta, StoredMembership, Vote, is_recovery_jump,
+    seat_of_node,
+};
 use weft_mesh::net::MeshView;
 
 /// Timeout for the no-op proposal that tests whether there is a quorum.
 const QUORUM_PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum number of members from which a quorum recovery pulls ledger entries concurrently.
 const MAX_CONCURRENT_PULLS: usize = 64;
-/// Number of ledger positions that a quorum recovery skips, so that other nodes can recognize it.
-/// No replica is ever this far behind otherwise.
-pub const RECOVERY_JUMP: u64 = 1 << 20;
 /// Upper limit of the random multiple of `RECOVERY_JUMP` by which a manual quorum recovery advances
 /// the ledger position.
 const MAX_JUMP_FACTOR: u64 = 1 << 10;
@@ -80,12 +80,6 @@ pub enum RecoverError {
     /// The store or the engine failed.
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
-}
-
-/// Returns true if only a quorum recovery, which skips many positions, can explain the gap between
-/// a Raft log that ends at `logged` and a ledger at `head`.
-pub(crate) fn is_recovery_jump(logged: Option<u64>, head: u64) -> bool {
-    head >= logged.map_or(0, |index| index + 1) + RECOVERY_JUMP / 2
 }
 
 impl Core {

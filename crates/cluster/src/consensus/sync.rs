@@ -11,8 +11,8 @@ use weft_proto::wire::v1::{Failure, LedgerDelta, LedgerHead, LedgerPull, LedgerS
 
 use super::core::Core;
 use super::error::{failure, internal};
-use super::recover::is_recovery_jump;
 use super::replica::PullResponse;
+use super::types::is_recovery_jump;
 use weft_host::lock;
 
 /// Timeout for one request that pulls ledger entries from a peer.

@@ -94,3 +94,13 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, bincode::Error> {
 pub(crate) fn seat_of_node(node: NodeId) -> RaftId {
     RaftId(node.0)
 }
+
+/// Number of ledger positions that a quorum recovery skips, so that other nodes can recognize it.
+/// No replica is ever this far behind otherwise.
+pub const RECOVERY_JUMP: u64 = 1 << 20;
+
+/// Returns true if only a quorum recovery, which skips many positions, can explain the gap between
+/// a Raft log that ends at `logged` and a ledger at `head`.
+pub(crate) fn is_recovery_jump(logged: Option<u64>, head: u64) -> bool {
+    head >= logged.map_or(0, |index| index + 1) + RECOVERY_JUMP / 2
+}

@@ -2,6 +2,4 @@
 
 pub mod backoff;
 pub mod density;
-pub mod dialer;
-mod nat_traversal;
 pub(crate) mod targets;

@@ -22,9 +22,6 @@ const MAX_NODES: usize = 1000;
 const REJECTION_TTL: Duration = Duration::from_secs(45);
 /// Maximum number of rejected addresses tracked per identity.
 const MAX_MACHINES: usize = 16;
-/// Time after connecting within which a peer that dialed this node may still reject it as a
-/// duplicate.
-const LATE_REJECTION_WINDOW: Duration = Duration::from_secs(1);
 /// How long a restarted node waits to be admitted by a peer from its previous run.
 const KNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -115,14 +112,6 @@ impl IdentityHolders {
         let remaining = quarantine.checked_sub(silent).filter(|remaining| !remaining.is_zero())?;
         Some(QuarantineWait { holder: entry.holder, silent, remaining })
     }
-}
-
-/// Returns true if a peer has definitely admitted this node, `age` after the connection was
-/// established. A peer that this node dialed (`outbound`) has already decided. A peer that dialed
-/// this node may still reject it, but sends nothing before deciding, so any frame from it
-/// (`peer_sent`) is a confirmation.
-pub fn is_confirmed(outbound: bool, peer_sent: bool, age: Duration) -> bool {
-    outbound || peer_sent || age >= LATE_REJECTION_WINDOW
 }
 
 /// Reports that another machine runs with this node's identity, and that this node must yield.

@@ -11,9 +11,9 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 
 use crate::membership::codec::SwimId;
-use crate::membership::member_table::MemberTable;
 use crate::net::Liveness;
 use crate::records::digest;
+use crate::records::member_table::MemberTable;
 
 /// Index of all members, including this node.
 pub struct MemberIndex {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use weft_proto::wire::v1::Hello;
 
 use crate::transport::auth::printable;
-use crate::transport::handshake::HANDSHAKE_TIMEOUT;
+use crate::transport::tls::HANDSHAKE_TIMEOUT;
 
 /// How long a handshake with a member counts as recent. A rejected node retries after at most 1.5
 /// times [`crate::dialling::backoff::MAX_BACKOFF`], and gets a response within the handshake

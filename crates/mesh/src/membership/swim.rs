@@ -18,7 +18,7 @@ use weft_proto::wire::v1::MemberState;
 use crate::membership::codec::{COUNT_LEN, HEADER_LEN, MEMBER_LEN, SwimCodec, SwimId};
 use crate::membership::gossip_filter::strip_known_updates;
 use crate::membership::member_index::MemberIndex;
-use crate::membership::sparse_swim::SparseProbe;
+use crate::membership::swim::sparse::SparseProbe;
 use crate::membership::timer::TimerEntry;
 use crate::net::Liveness;
 use crate::records::table::MAX_RECORDS;
@@ -449,5 +449,6 @@ impl Swim {
 /// Interval between calls to [`Swim::announce`].
 pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
+mod sparse;
 #[cfg(test)]
 mod tests;

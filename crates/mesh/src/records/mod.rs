@@ -2,6 +2,6 @@
 
 pub mod digest;
 pub mod ledger_heads;
+pub(crate) mod member_table;
 pub mod reconcile;
-pub mod sync;
 pub mod table;

@@ -10,7 +10,7 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{MemberState, NodeRecord};
 
 use super::digest::{self, MAX_LEAVES};
-use crate::membership::member_table::MemberTable;
+use crate::records::member_table::MemberTable;
 use weft_host::merge_join::merge_join;
 
 /// Maximum number of node records in the table.

@@ -8,8 +8,8 @@ use weft_proto::frame::HEADER_LEN;
 use weft_proto::wire::v1::{Hello, HelloAck, Swim};
 
 use super::*;
+use crate::tasks::conn::send_response;
 use crate::transport::auth::{ClusterKeys, EXPORTER_LABEL, Role};
-use crate::transport::conn::send_response;
 use crate::transport::stream::write_frame;
 use crate::transport::tls;
 

@@ -9,9 +9,9 @@ use weft_proto::wire::v1::{Echo, HolderQuery, LedgerHead, NodeRecord};
 use super::super::net::CallError;
 use super::super::state::lock;
 use super::*;
-use crate::dialling::dialer::dial_first;
 use crate::records::table::OfferResult;
-use crate::transport::handshake::DialError;
+use crate::tasks::dialer::dial_first;
+use crate::tasks::handshake::DialError;
 
 #[test]
 fn three_find_each_other_from_one_target() {

@@ -5,7 +5,7 @@ use weft_proto::wire::v1::Hello;
 
 use super::super::DuplicateIdentity;
 use super::*;
-use crate::transport::handshake::check_clone;
+use crate::tasks::handshake::check_clone;
 use crate::transport::rejections::Peer;
 use weft_host::lock;
 

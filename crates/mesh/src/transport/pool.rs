@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use weft_host::lock;
 use weft_proto::frame::Message;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
@@ -14,9 +15,19 @@ use weft_proto::wire::v1::{
 };
 
 use super::auth::{ClusterKeys, Role};
-use crate::membership::duplicate_identity::is_confirmed;
-use crate::state::lock;
 use crate::transport::frame_budget::FrameBudget;
+
+/// Time after connecting within which a peer that dialed this node may still reject it as a
+/// duplicate.
+const LATE_REJECTION_WINDOW: Duration = Duration::from_secs(1);
+
+/// Returns true if a peer has definitely admitted this node, `age` after the connection was
+/// established. A peer that this node dialed (`outbound`) has already decided. A peer that dialed
+/// this node may still reject it, but sends nothing before deciding, so any frame from it
+/// (`peer_sent`) is a confirmation.
+pub fn is_confirmed(outbound: bool, peer_sent: bool, age: Duration) -> bool {
+    outbound || peer_sent || age >= LATE_REJECTION_WINDOW
+}
 
 /// Time within which two connections to the same peer count as a simultaneous open. A peer that
 /// dials again later has lost the older connection.

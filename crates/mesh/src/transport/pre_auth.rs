@@ -7,8 +7,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use ipnet::IpNet;
-
-use crate::state::lock;
+use weft_host::lock;
 
 /// Maximum number of unauthenticated connections.
 const MAX_TOTAL: usize = 64;

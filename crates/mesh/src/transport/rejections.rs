@@ -10,7 +10,7 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
 
 use super::auth::reason;
-use super::handshake::HANDSHAKE_TIMEOUT;
+use super::tls::HANDSHAKE_TIMEOUT;
 
 /// Maximum number of stored handshake rejections.
 const MAX_REJECTIONS: usize = 64;

@@ -12,7 +12,7 @@ use std::task::Waker;
 use tokio::sync::mpsc;
 use weft_host::lock;
 
-use super::relay::Relays;
+use super::relays::Relays;
 
 /// Maximum number of QUIC packets in each side path queue: those waiting to be read, and those
 /// waiting to be relayed.

@@ -26,6 +26,9 @@ use weft_proto::names::ALPN;
 
 use crate::identity::{Identity, node_id};
 
+/// Timeout of the handshake in which two nodes authenticate each other.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The bytes that precede the 32-byte Ed25519 key in its `SubjectPublicKeyInfo`.
 const SPKI_PREFIX: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];

@@ -14,7 +14,6 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_proto::Family;
 
-use super::fib;
 use crate::codec::Writer;
 use crate::uapi::*;
 
@@ -313,11 +312,6 @@ impl Rule {
             w.attr_be32(2, reg);
             w.attr_be32(5, NFT_LOOKUP_F_INV);
         })
-    }
-
-    /// Matches if the source is a local address. Without `fib`, matches locally generated packets.
-    pub fn source_local(self) -> Self {
-        if fib::is_missing() { self.locally_generated() } else { self.fib_source_local() }
     }
 
     /// Matches if the source is a local address according to the kernel's routing table.

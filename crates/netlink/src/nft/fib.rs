@@ -28,6 +28,13 @@ pub fn is_missing() -> bool {
     PRETENDED.get() || MISSING.load(Ordering::Relaxed)
 }
 
+impl Rule {
+    /// Matches if the source is a local address. Without `fib`, matches locally generated packets.
+    pub fn source_local(self) -> Self {
+        if is_missing() { self.locally_generated() } else { self.fib_source_local() }
+    }
+}
+
 /// Probes for `fib`. Call this after the kernel has rejected a ruleset for a missing feature.
 pub fn detect(socket: &mut NetlinkSocket) {
     if !is_missing() && !supports_rule(socket, NFPROTO_INET, Rule::default().fib_source_local()) {

@@ -19,7 +19,7 @@ use nix::poll::{PollFd, PollFlags};
 use weft_host::collections::CollectTree;
 use weft_proto::api::{PolicyPod, PolicyTable};
 
-use super::handle::{Command, Shared};
+use super::shared::{Command, Shared};
 use super::{PolicyConfig, PolicyError};
 use crate::conntrack::{self, ScanRequest};
 use crate::engine::drop_counters::DropCounters;

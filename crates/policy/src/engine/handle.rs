@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -14,13 +13,12 @@ use weft_proto::api::flows::Flow;
 use super::driver::Driver;
 use super::lookup_queue::LookupQueue;
 use super::report::PolicyReport;
+use super::shared::{Applied, Command, PodLookup, Shared};
 use super::{AdmitError, PolicyConfig, PolicyError};
-use crate::connection::Connection;
 use crate::explain::{ExplainError, ExplainQuery, Explanation};
 use crate::nft::layout::Families;
-use crate::objects::{LocalPod, PodRef, Text};
+use crate::objects::LocalPod;
 use crate::world::Change;
-use futures_util::future::BoxFuture;
 use weft_host::lock;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::thread;
@@ -30,84 +28,6 @@ const POD_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a CNI ADD waits for the policies to be loaded after the agent starts. If the API server
 /// does not respond, the policy cache is in use by then.
 const POLICY_LOAD_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Fetches a single pod from the API server.
-pub trait PodLookup: Send + Sync {
-    /// Fetches the pod, and its namespace if that is unknown, and passes them to the engine in
-    /// order with the watch events. Returns true if both are then known. The caller applies the
-    /// timeout.
-    fn lookup<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, bool>;
-}
-
-/// A request to the policy thread.
-pub(super) enum Command {
-    Explain(Box<ExplainQuery>, oneshot::Sender<Result<Explanation, ExplainError>>),
-    /// Replies with those of the given connections that policy denies.
-    FilterDenied(Vec<Connection>, std::sync::mpsc::Sender<Vec<Connection>>),
-    RecentDenials(oneshot::Sender<Vec<Flow>>),
-    Stop,
-}
-
-/// Input that the policy thread has not processed yet.
-#[derive(Default)]
-pub(super) struct Inbox {
-    pub(super) changes: Vec<Change>,
-    pub(super) local: Option<Vec<LocalPod>>,
-    /// The first value of `local`: the leases from the previous run of the agent.
-    pub(super) initial_local: Option<Vec<LocalPod>>,
-    pub(super) had_local: bool,
-    /// New address families of the pod network, if they were set.
-    pub(super) families: Option<Families>,
-    pub(super) synced: Option<bool>,
-    /// Some of the changes come from the policy cache of a previous run.
-    pub(super) from_cache: bool,
-    /// Incremented with each update.
-    pub(super) generation: u64,
-    pub(super) commands: Vec<Command>,
-}
-
-/// How far the policy thread has processed its input (the inbox's generation counter), and the
-/// result.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Applied {
-    pub(super) generation: u64,
-    pub(super) error: Option<PolicyError>,
-    /// Leases whose pods are not known yet. The API server may be able to supply them.
-    pub(super) unknown: Arc<std::collections::BTreeMap<Text, PodRef>>,
-    /// Policies are available for new pods, from the API server or from the cache.
-    pub(super) policies_loaded: bool,
-}
-
-#[derive(Default)]
-pub(super) struct EngineReport {
-    pub(super) report: PolicyReport,
-    pub(super) conditions: Vec<Condition>,
-}
-
-pub(super) struct Shared {
-    pub(super) inbox: Mutex<Inbox>,
-    pub(super) published: Mutex<EngineReport>,
-    pub(super) applied: watch::Sender<Applied>,
-    pub(super) lookup_queue: LookupQueue,
-    lookup: RwLock<Option<Arc<dyn PodLookup>>>,
-    waker: UnixStream,
-}
-
-impl Shared {
-    fn update_inbox<T>(&self, update: impl FnOnce(&mut Inbox) -> T) -> T {
-        let out = {
-            let mut inbox = lock(&self.inbox);
-            inbox.generation += 1;
-            update(&mut inbox)
-        };
-        self.wake();
-        out
-    }
-
-    pub(super) fn wake(&self) {
-        thread::wake(&self.waker);
-    }
-}
 
 /// Handle to the running engine. When the last handle is dropped, the thread exits and leaves the
 /// kernel state in place.

@@ -12,9 +12,11 @@ mod lookup_queue;
 mod publish;
 mod recent_denials;
 mod report;
+mod shared;
 
-pub use handle::{EngineHandle, PodLookup};
+pub use handle::EngineHandle;
 pub use report::{ConntrackStats, PolicyReport};
+pub use shared::PodLookup;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 

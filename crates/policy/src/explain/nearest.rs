@@ -3,8 +3,8 @@
 use serde::Serialize;
 
 use crate::objects::network::{Namespaces, Peer, Port};
+use crate::objects::selector::Selector;
 use crate::objects::{PolicyRef, Rule};
-use crate::selector::Selector;
 use weft_host::text::join_first;
 
 /// Maximum number of peers or ports that are listed for a rule. The rest are only counted.

@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::feed::health::REJECTION_GRACE_PERIOD_S;
 use weft_kube::watch::{Failure, Update};
+
+/// How long a 403 or 404 response counts as transient, in seconds. An API server that has just
+/// started has not loaded its RBAC roles yet.
+pub(super) const REJECTION_GRACE_PERIOD_S: u64 = 20;
 
 /// A collection of API objects that can be watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,15 +4,12 @@ use std::time::Instant;
 
 use weft_proto::api::{Condition, Health, PolicySource, Reason};
 
-use super::core::{Source, SourceState};
+use super::core::{REJECTION_GRACE_PERIOD_S, Source, SourceState};
 use weft_kube::hint_for_error;
 use weft_kube::watch::Failure;
 
 /// How long a watch may fail before a health condition is raised, in seconds.
 const OUTAGE_GRACE_PERIOD_S: u64 = 60;
-/// How long a 403 or 404 response counts as transient, in seconds. An API server that has just
-/// started has not loaded its RBAC roles yet.
-pub(super) const REJECTION_GRACE_PERIOD_S: u64 = 20;
 
 impl Source {
     /// Returns the name of this API collection that is shown to operators.

@@ -23,17 +23,14 @@
 
 use weft_proto::Family;
 
-use super::elements::name;
+use super::dispatch::dispatch_rule;
+use super::elements::{hairpin_set_name, name, to_node_set_name};
 use super::ended_flows::drop_replies;
-use super::layout::{dispatch_rule, to_node_set_name};
-use super::model::{ChainSpec, Desired};
+use super::model::{BASE_CHAINS, ChainSpec, Desired};
 use crate::state::Slot;
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::types::Hook;
 use weft_netlink::uapi::*;
-
-/// Names of the base chains.
-pub(crate) const BASE_CHAINS: [&str; 3] = ["forward", "output", "input"];
 
 /// Priority of the input chain: after IPVS (priorities 98 and 99), which redirects packets for a
 /// Service address to a pod. A packet for a server on this node has that server's address by then.
@@ -69,10 +66,8 @@ pub(crate) fn update_base_chains(out: &mut Desired) {
         };
         Family::ALL.into_iter().any(filled)
     };
-    let needs = BaseChainNeeds {
-        restricted: any(super::layout::hairpin_set_name),
-        to_node: any(to_node_set_name),
-    };
+    let needs =
+        BaseChainNeeds { restricted: any(hairpin_set_name), to_node: any(to_node_set_name) };
     BASE_CHAINS.iter().for_each(|name| drop(out.chains.remove(*name)));
     out.chains.extend(needs.chains());
 }

@@ -6,7 +6,7 @@ use weft_netlink::conntrack::Tuple;
 use weft_proto::Family;
 
 use super::model::{Key, Shape};
-use crate::state::{ChainId, Direction, Element, Protocol, SetId, SetKind};
+use crate::state::{ChainId, Direction, Element, Protocol, SetId, SetKind, Slot};
 use weft_netlink::nft::expr::octets;
 use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO, concat};
 use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT};
@@ -218,4 +218,27 @@ fn next_address(ip: IpAddr) -> Option<Vec<u8>> {
         IpAddr::V4(ip) => Some(u32::from(ip).checked_add(1)?.to_be_bytes().to_vec()),
         IpAddr::V6(ip) => Some(u128::from(ip).checked_add(1)?.to_be_bytes().to_vec()),
     }
+}
+
+/// Returns the name of the verdict map from local addresses to their chains.
+pub(crate) fn map_name(slot: Slot, family: Family) -> String {
+    let base = match slot {
+        Slot::Ingress => "ingress",
+        Slot::Egress => "egress",
+        Slot::ClusterIngress => "cluster-ingress",
+        Slot::ClusterEgress => "cluster-egress",
+    };
+    name(base, family)
+}
+
+/// Returns the name of the set that matches hairpin connections: each address that policy
+/// restricts, paired with itself.
+pub(super) fn hairpin_set_name(family: Family) -> String {
+    name("itself", family)
+}
+
+/// Returns the name of the set of local addresses whose connections to this node are subject to
+/// policy. It is needed because a verdict map cannot be tested for membership.
+pub(super) fn to_node_set_name(family: Family) -> String {
+    name("near", family)
 }

@@ -21,15 +21,15 @@ use std::net::IpAddr;
 
 use weft_proto::Family;
 
-use super::LOG_GROUP;
 use super::base_chains::{LOST_CHAIN, lost_rules, update_base_chains};
+use super::dispatch::{dispatch_rule, load_pod_address};
 use super::elements::{
-    address_key, address_set, chain_name, counter_set, denied_port_set, direction_name, keys, name,
-    pair_key, pair_set, port_keys, port_range_set, protocol_key, protocol_set, rate_limit_set,
-    set_name, shape, verdict_map,
+    address_key, address_set, chain_name, counter_set, denied_port_set, direction_name,
+    hairpin_set_name, keys, map_name, name, pair_key, pair_set, port_keys, port_range_set,
+    protocol_key, protocol_set, rate_limit_set, set_name, shape, to_node_set_name, verdict_map,
 };
-use super::ended_flows;
 use super::model::{ChainSpec, Desired, Elements, Key, Set, Shape};
+use super::{LOG_GROUP, ended_flows};
 use crate::state::{
     Action, Chain, ChainId, Direction, Peers, PolicyState, Ports, Protocol, SetId, SetKind, Slot,
     Subject,
@@ -97,17 +97,6 @@ impl Families {
     }
 }
 
-/// Returns the name of the verdict map from local addresses to their chains.
-pub(crate) fn map_name(slot: Slot, family: Family) -> String {
-    let base = match slot {
-        Slot::Ingress => "ingress",
-        Slot::Egress => "egress",
-        Slot::ClusterIngress => "cluster-ingress",
-        Slot::ClusterEgress => "cluster-egress",
-    };
-    name(base, family)
-}
-
 /// Returns the name of the set of local addresses that counts denied packets in a direction.
 pub(crate) fn denied_set_name(direction: Direction, family: Family) -> String {
     name(&format!("refused-{}", direction_name(direction)), family)
@@ -117,18 +106,6 @@ pub(crate) fn denied_set_name(direction: Direction, family: Family) -> String {
 /// rule that added it, so each limit needs its own set. `out` selects the set for egress denials.
 fn log_limit_set_name(family: Family, out: bool) -> String {
     name(if out { "logged-out" } else { "logged" }, family)
-}
-
-/// Returns the name of the set that matches hairpin connections: each address that policy
-/// restricts, paired with itself.
-pub(super) fn hairpin_set_name(family: Family) -> String {
-    name("itself", family)
-}
-
-/// Returns the name of the set of local addresses whose connections to this node are subject to
-/// policy. It is needed because a verdict map cannot be tested for membership.
-pub(super) fn to_node_set_name(family: Family) -> String {
-    name("near", family)
 }
 
 /// Returns the set elements that every address that policy restricts has, whatever its chains.
@@ -253,20 +230,6 @@ pub(crate) fn reset_rule() -> Rule {
 
 pub(crate) fn deny_name(direction: Direction, family: Family) -> String {
     name(&format!("deny-{}", direction_name(direction)), family)
-}
-
-/// Loads the local pod's address: the source for egress, the destination for ingress.
-fn load_pod_address(rule: Rule, direction: Direction, family: Family) -> Rule {
-    rule.load_address(direction == Direction::Egress, family, REG)
-}
-
-/// Returns the rule that jumps to the local pod's chain for one class of connections (`slot`).
-pub(super) fn dispatch_rule(slot: Slot, family: Family) -> Rule {
-    load_pod_address(Rule::default().family(family), slot.direction(), family).lookup(
-        &map_name(slot, family),
-        REG,
-        Some(0),
-    )
 }
 
 /// Returns the number of 4-byte registers that an address occupies.

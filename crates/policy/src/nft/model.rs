@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::base_chains::BASE_CHAINS;
 use weft_host::collections::CollectTree;
 use weft_netlink::nft::batch::rule_fingerprint;
 use weft_netlink::nft::types::{Chain, Hook};
 use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL};
+
+/// Names of the base chains.
+pub(crate) const BASE_CHAINS: [&str; 3] = ["forward", "output", "input"];
 
 /// The type and flags of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use std::net::IpAddr;
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
-use super::base_chains::{BASE_CHAINS, update_base_chains};
-use super::elements::key_address;
-use super::layout::{deny_name, elements_for, fixed_layout, insert_elements, map_name, membership};
-use super::model::{Desired, Edit, Key, Observed, Set, diff};
+use super::base_chains::update_base_chains;
+use super::elements::{key_address, map_name};
+use super::layout::{deny_name, elements_for, fixed_layout, insert_elements, membership};
+use super::model::{BASE_CHAINS, Desired, Edit, Key, Observed, Set, diff};
 use crate::state::Slot;
 
 /// The verdict map entries that are retained from the previous run.

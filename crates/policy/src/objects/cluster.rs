@@ -3,7 +3,7 @@
 use super::network::{Peer, Port};
 use super::problem::{PolicyRef, Problem};
 use super::text::Text;
-use crate::selector::Selector;
+use crate::objects::selector::Selector;
 use crate::state::Action;
 
 /// Whether a policy is evaluated before or after NetworkPolicies.

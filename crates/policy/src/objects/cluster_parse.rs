@@ -10,7 +10,7 @@ use super::json::Meta;
 use super::network::{Namespaces, Peer, Port};
 use super::parser::{Fields, ParseResult, PolicyParser};
 use super::problem::{PolicyKind, PolicyRef};
-use crate::selector::Selector;
+use crate::objects::selector::Selector;
 use crate::state::{Action, Protocol};
 
 impl<'de> Deserialize<'de> for ClusterPolicy {

@@ -14,6 +14,7 @@ mod node;
 mod parser;
 mod pod;
 mod problem;
+pub(crate) mod selector;
 mod text;
 
 #[cfg(test)]

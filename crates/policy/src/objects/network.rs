@@ -4,7 +4,7 @@ use ipnet::IpNet;
 
 use super::problem::{PolicyRef, Problem};
 use super::text::Text;
-use crate::selector::Selector;
+use crate::objects::selector::Selector;
 use crate::state::Protocol;
 
 /// A NetworkPolicy.

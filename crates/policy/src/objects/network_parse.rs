@@ -7,7 +7,7 @@ use super::json::Meta;
 use super::network::{Namespaces, NetworkPolicy, Peer, Port, Rule};
 use super::parser::{ParseResult, PolicyParser};
 use super::problem::{PolicyKind, PolicyRef};
-use crate::selector::Selector;
+use crate::objects::selector::Selector;
 
 impl<'de> Deserialize<'de> for NetworkPolicy {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::network::Port;
 use super::problem::{PolicyRef, Problem};
 use super::text::Text;
-use crate::selector::{Requirement, Selector};
+use crate::objects::selector::{Requirement, Selector};
 use crate::state::Protocol;
 
 /// Maximum number of parse problems reported per policy. One final entry reports the number of

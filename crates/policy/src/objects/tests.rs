@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use super::network::{Namespaces, Peer, Port};
 use super::*;
-use crate::selector::Selector;
+use crate::objects::selector::Selector;
 use crate::state::{Action, Protocol};
 
 fn network(spec: &Value) -> NetworkPolicy {

@@ -7,10 +7,9 @@ use std::net::IpAddr;
 use proptest::prelude::*;
 
 use super::states::{StateBuilder, as_observed, assign_chain, delta, ip, isolated, rule};
-use crate::nft::base_chains::BASE_CHAINS;
 use crate::nft::elements::key_address;
 use crate::nft::layout::{Families, layout};
-use crate::nft::model::{Edit, Elements, Key, Observed, Set, Shape, diff, rebuild};
+use crate::nft::model::{BASE_CHAINS, Edit, Elements, Key, Observed, Set, Shape, diff, rebuild};
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::state::{

@@ -1,5 +1,7 @@
 //! The known objects of the cluster, and the owner of each pod address.
 
+pub(super) mod reported_addresses;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
@@ -13,7 +15,7 @@ use crate::objects::{
     Text,
 };
 use crate::state::{Direction, Slot};
-use crate::world::reported_addresses::NodeReportedAddresses;
+use crate::world::cluster_state::reported_addresses::NodeReportedAddresses;
 
 /// A namespace and the objects in it. It can exist before the Namespace object is known.
 #[derive(Debug, Default)]

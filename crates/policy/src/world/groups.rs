@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use crate::objects::selector::{Requirement, Selector};
 use crate::objects::{Labels, Pod, Text};
-use crate::selector::{Requirement, Selector};
 use crate::state::{Element, Protocol, SetKind};
 
 /// The namespaces of a [`PodGroup`].

@@ -7,7 +7,7 @@ use super::cluster_state::{ClusterState, NamespaceState};
 use super::groups::{PodGroup, Scope, SetDef, SetIndex};
 use super::update::CompiledState;
 use crate::objects::Pod;
-use crate::selector::Selector;
+use crate::objects::selector::Selector;
 use crate::state::{Delta, Element, Protocol, SetId};
 use weft_host::collections::CollectTree;
 

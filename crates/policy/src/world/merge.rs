@@ -6,8 +6,8 @@ use super::groups::{PodGroup, Scope, SetDef};
 use super::naming;
 use super::spans::{AddressSpans, PortSpans};
 use crate::objects::network::{Namespaces, Peer, Port};
+use crate::objects::selector::Selector;
 use crate::objects::{NamedPort, Text};
-use crate::selector::Selector;
 use crate::state::{Action, Direction, Peers, Ports, Protocol, Rule, SetId};
 
 /// Number of pod groups (selectors) with the same ports from which one union set replaces a rule

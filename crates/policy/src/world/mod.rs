@@ -12,7 +12,6 @@ mod groups;
 mod members;
 mod merge;
 mod naming;
-mod reported_addresses;
 mod spans;
 #[cfg(test)]
 mod tests;
@@ -30,8 +29,8 @@ use crate::objects::{
     Tier,
 };
 use crate::state::{Delta, Direction, PolicyState};
+pub use crate::world::cluster_state::reported_addresses::PodAddressReport;
 use cluster_state::{ClusterState, Touched};
-pub use reported_addresses::PodAddressReport;
 use update::CompiledState;
 
 /// Settings of a [`World`].

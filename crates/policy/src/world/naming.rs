@@ -5,7 +5,7 @@ use ring::digest::{Context, SHA256};
 
 use super::groups::{PodGroup, Scope, SetDef};
 use crate::objects::Text;
-use crate::selector::{Requirement, Selector};
+use crate::objects::selector::{Requirement, Selector};
 use crate::state::{Action, Chain, ChainId, Direction, Peers, Ports, Rule, SetId};
 
 /// The characters of generated set and chain names. A name is a prefix such as `p-` and 22 base32

@@ -3,8 +3,9 @@
 
 use super::*;
 use weft_cluster::identity::duplicate::IdentitySource;
-use weft_mesh::membership::duplicate_identity::{DuplicateIdentity, is_confirmed};
-use weft_mesh::transport::handshake::{CLONE_SEARCH_TIMEOUT, PEER_CHECK_TIMEOUT};
+use weft_mesh::membership::duplicate_identity::DuplicateIdentity;
+use weft_mesh::tasks::handshake::{CLONE_SEARCH_TIMEOUT, PEER_CHECK_TIMEOUT};
+use weft_mesh::transport::pool::is_confirmed;
 
 fn now() -> std::time::Instant {
     Instant::now().into_std()

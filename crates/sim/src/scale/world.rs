@@ -15,14 +15,13 @@ use super::host::{Conn, Host, record_of};
 use super::wire::{self, Msg};
 use weft_mesh::dialling::backoff::retry_delay;
 use weft_mesh::dialling::density::{self, MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
-use weft_mesh::dialling::dialer::MAINTENANCE_INTERVAL;
 use weft_mesh::membership::swim::{ANNOUNCE_INTERVAL, Input};
 use weft_mesh::membership::timer::TimerEntry;
-use weft_mesh::records::sync::{COALESCE_DELAY, FAN_OUT, MAX_RUMOR_RECORDS, sync_interval};
 use weft_mesh::records::table::Records;
-use weft_mesh::transport::handshake::HANDSHAKE_TIMEOUT;
+use weft_mesh::tasks::dialer::MAINTENANCE_INTERVAL;
+use weft_mesh::tasks::sync::{COALESCE_DELAY, FAN_OUT, MAX_RUMOR_RECORDS, sync_interval};
 use weft_mesh::transport::pool::SILENCE_TIMEOUT;
-use weft_mesh::transport::tls::QUIC_IDLE_TIMEOUT;
+use weft_mesh::transport::tls::{HANDSHAKE_TIMEOUT, QUIC_IDLE_TIMEOUT};
 
 /// How far ahead SWIM timers are kept; later ones are dropped. It is longer than any scenario.
 const TIMER_HORIZON: Duration = Duration::from_secs(3600);

@@ -5,7 +5,7 @@
 
 mod backend;
 mod log;
-mod machine;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod write_time;
@@ -23,7 +23,6 @@ use weft_proto::ledger::Command;
 use weft_proto::wire::v1::LedgerHead;
 
 pub(crate) use log::LogStore;
-pub(crate) use machine::Machine;
 pub(crate) use write_time::WriteTimes;
 
 use weft_host::{fs, lock, panics};
@@ -185,7 +184,7 @@ impl Db {
         error
     }
 
-    fn damaged(&self, why: impl Into<String>) -> StoreError {
+    pub(super) fn damaged(&self, why: impl Into<String>) -> StoreError {
         StoreError::Damaged { path: (*self.path).clone(), why: why.into() }
     }
 

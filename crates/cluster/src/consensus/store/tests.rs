@@ -4,6 +4,7 @@ use weft_proto::id::{ClusterId, RequestId};
 use weft_proto::ledger::Op;
 
 use super::*;
+use crate::consensus::machine::Machine;
 use crate::consensus::replica::Replica;
 use crate::consensus::types::Vote;
 use weft_testkit::TempDir;

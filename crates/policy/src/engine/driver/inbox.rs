@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::super::PolicyError;
-use super::super::handle::{Applied, Command};
 use super::{Driver, Stage};
 use crate::connection::Connection;
 use crate::conntrack::ScanRequest;
+use crate::engine::shared::{Applied, Command};
 use crate::nft::ended_flows::block_replies;
 use crate::nft::layout::Families;
 use crate::nft::model::Observed;

@@ -17,11 +17,11 @@ use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 
-use super::swim::{MAX_MEMBERS, Swim, config};
 use crate::dialling::density::{MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
 use crate::membership::codec::{SwimCodec, SwimId};
 use crate::membership::member_index::MemberIndex;
-use crate::membership::member_table::MemberTable;
+use crate::membership::swim::{MAX_MEMBERS, Swim, config};
+use crate::records::member_table::MemberTable;
 
 /// Interval between SWIM probes of a random member in a cluster that is too large for a full mesh.
 /// Neighbors detect failures sooner, so these probes are for members without neighbors. Each one
@@ -317,8 +317,8 @@ impl Swim {
 mod tests {
     use foca::Header;
 
-    use super::super::swim::Input;
     use super::*;
+    use crate::membership::swim::Input;
     use crate::net::Liveness;
 
     const CLUSTER_SIZE: u8 = 100;

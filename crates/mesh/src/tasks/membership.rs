@@ -10,11 +10,11 @@ use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1;
 
-use super::swim::{ANNOUNCE_INTERVAL, Input, Swim};
-use crate::dialling::dialer::get_or_dial;
+use super::dialer::get_or_dial;
+use super::send;
+use crate::membership::swim::{ANNOUNCE_INTERVAL, Input, Swim};
 use crate::net::Liveness;
 use crate::state::{State, lock};
-use crate::transport::conn;
 use weft_host::aligned_timer;
 use weft_host::machine::spawn;
 
@@ -97,7 +97,7 @@ fn close_if_dead(state: &State, node: NodeId) {
     let Some(conn) = lock(&state.transport.pool).get(node) else { return };
     let Ok(echo) = Frame::new(&v1::Echo(Vec::new())) else { return };
     spawn(async move {
-        if conn::request(&conn, &echo, DEAD_CHECK_TIMEOUT).await.is_err() {
+        if send::request(&conn, &echo, DEAD_CHECK_TIMEOUT).await.is_err() {
             conn.quic.close(VarInt::from_u32(0), b"declared dead");
         }
     });
@@ -120,7 +120,7 @@ pub(crate) fn notify(state: &Arc<State>, to: NodeId, frame: Frame) {
     let state = Arc::clone(state);
     spawn(async move {
         match get_or_dial(&state, to).await {
-            Ok(conn) => conn::notify(&state, &conn, &frame).await,
+            Ok(conn) => send::notify(&state, &conn, &frame).await,
             Err(_) => state.count("notify_unreachable"),
         }
         drop(permit);

@@ -11,21 +11,19 @@ use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Echo, Failure, Hello, HelloAck};
 
-use super::auth::{EXPORTER_LABEL, KeyMismatch, LocalInfo, Role, check_peer, printable};
-use super::conn;
-use super::pool::{AdmitResult, Conn};
-use super::rejections::Peer;
-use super::stream::{StreamError, read_frame_limited, write_frame};
-use super::tls::peer_node;
+use super::{conn, send};
 use crate::net::Liveness;
 use crate::state::{State, canonical, lock, read};
+use crate::transport::auth::{EXPORTER_LABEL, KeyMismatch, LocalInfo, Role, check_peer, printable};
+use crate::transport::pool::{AdmitResult, Conn};
 use crate::transport::pre_auth::PreAuthDecision;
+use crate::transport::rejections::Peer;
+use crate::transport::stream::{StreamError, read_frame_limited, write_frame};
+use crate::transport::tls::{HANDSHAKE_TIMEOUT, peer_node};
 use futures_util::future::BoxFuture;
 use weft_host::machine::spawn;
 use weft_host::panics::contain_panic;
 
-/// Timeout of the handshake in which two nodes authenticate each other.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a handshake frame. Hellos and rejections are short, and their sender is not
 /// authenticated yet.
 const MAX_HANDSHAKE_FRAME_LEN: usize = 64 << 10;
@@ -232,7 +230,7 @@ pub(crate) async fn check_clone(
 
 async fn is_responsive(conn: &Conn) -> bool {
     match Frame::new(&Echo(Vec::new())) {
-        Ok(echo) => conn::request(conn, &echo, PEER_CHECK_TIMEOUT).await.is_ok(),
+        Ok(echo) => send::request(conn, &echo, PEER_CHECK_TIMEOUT).await.is_ok(),
         Err(_) => false,
     }
 }

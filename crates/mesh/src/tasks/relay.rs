@@ -5,7 +5,6 @@
 //! frames and sent through a neighbor that is connected to both nodes. The connection itself is
 //! like any other.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,13 +14,13 @@ use tokio::sync::mpsc;
 use weft_host::machine::spawn;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
-use weft_proto::names::{MESH_PORT, virtual_address};
 use weft_proto::wire::v1::Relayed;
 
-use super::conn;
-use super::pool::Conn;
-use super::tls::peer_node;
+use super::send;
 use crate::state::{State, lock};
+use crate::transport::pool::Conn;
+use crate::transport::relays::Route;
+use crate::transport::tls::peer_node;
 
 /// How long a relay stays selected after a packet has arrived through it. Keep-alives arrive more
 /// often than this.
@@ -32,39 +31,6 @@ const MAX_RELAY_CANDIDATES: usize = 3;
 /// Timeout for dialing a node back at its advertised address, to test whether it is directly
 /// reachable.
 pub(crate) const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Maps virtual addresses, at which QUIC dials nodes that are not directly reachable, to those
-/// nodes and the neighbors that relay for them.
-#[derive(Debug, Default)]
-pub(crate) struct Relays(BTreeMap<IpAddr, Route>);
-
-#[derive(Debug, Clone, Copy)]
-struct Route {
-    node: NodeId,
-    /// The neighbor through which the node's last packet arrived, and when.
-    relay: Option<(NodeId, Instant)>,
-}
-
-impl Relays {
-    /// Registers `node` and returns the virtual address at which to dial it through a relay.
-    pub(crate) fn address_of(&mut self, node: NodeId) -> SocketAddr {
-        let address = virtual_address(&node.0);
-        let route = self.0.entry(address).or_insert(Route { node, relay: None });
-        route.node = node;
-        SocketAddr::new(address, MESH_PORT)
-    }
-
-    /// Returns true if `address` is a registered virtual address. Packets for it must not be sent
-    /// on the socket.
-    pub(crate) fn contains(&self, address: IpAddr) -> bool {
-        self.0.contains_key(&address)
-    }
-
-    /// Removes nodes that are no longer members.
-    pub(crate) fn retain(&mut self, is_known: impl Fn(NodeId) -> bool) {
-        self.0.retain(|_, route| is_known(route.node));
-    }
-}
 
 /// Relays the packets that QUIC sends to virtual addresses. This is a separate task because QUIC
 /// holds a connection's lock while it sends.
@@ -112,7 +78,7 @@ fn forward(state: &Arc<State>, to: Arc<Conn>, frame: Frame) {
     };
     let state = Arc::clone(state);
     spawn(async move {
-        conn::notify(&state, &to, &frame).await;
+        send::notify(&state, &to, &frame).await;
         drop(permit);
     });
 }

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use weft_proto::api::NodeTakeover;
 
-use super::connections::Connections;
-use super::netns::Netns;
-use super::previous_cni::PreviousCni;
-use super::queries::Queries;
-use super::up::{Lab, Pod, stop_if_interrupted};
+use crate::connections::Connections;
+use crate::netns::Netns;
+use crate::previous_cni::PreviousCni;
+use crate::queries::Queries;
+use crate::up::{Lab, Pod, stop_if_interrupted};
 use weft_host::text::{join_first, pluralize};
 
 /// Time that the agents get to discover each other.

@@ -14,15 +14,15 @@ use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
 
-use super::backoff::{initial_delay, retry_delay};
-pub use super::density::{MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
-use super::targets::{Phase, is_address, resolve};
-use super::{density, nat_traversal};
+use super::handshake::{DialError, dial};
+use super::{nat_traversal, send};
+use crate::dialling::backoff::{initial_delay, retry_delay};
+use crate::dialling::density;
+pub use crate::dialling::density::{MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
+use crate::dialling::targets::{Phase, is_address, resolve};
 use crate::membership::swim::Input;
 use crate::net::Liveness;
 use crate::state::{DialState, State, canonical, lock};
-use crate::transport::conn;
-use crate::transport::handshake::{DialError, dial};
 use crate::transport::pool::Conn;
 use weft_host::aligned_timer;
 use weft_host::machine::spawn;
@@ -326,7 +326,7 @@ pub(crate) async fn maintain_loop(state: Arc<State>) {
         if !full_mesh {
             close_idle(&state, &conns);
             for conn in conns.iter().filter(|c| c.is_silent()) {
-                conn::send_to_swim(&state, Input::Silent(conn.node));
+                send::send_to_swim(&state, Input::Silent(conn.node));
             }
         }
         // Keep the backoff state of peers saved by the previous run, too.

@@ -14,9 +14,9 @@ use weft_proto::wire::v1::{
     Failure, MemberState, NodeRecord, Rumor, SyncLeaves, SyncPart, SyncPartReply, SyncSummary,
 };
 
+use super::send;
 use crate::membership::swim::Input;
 use crate::state::{State, lock};
-use crate::transport::conn;
 use crate::transport::pool::Conn;
 
 /// Number of peers to which new node records are pushed.
@@ -65,14 +65,14 @@ pub(crate) fn handle_part(
 
 fn merge_member_states(state: &State, from: NodeId, alive: u32, member_states: Vec<MemberState>) {
     if !member_states.is_empty() {
-        conn::send_to_swim(state, Input::MemberTable { from, alive, member_states });
+        send::send_to_swim(state, Input::MemberTable { from, alive, member_states });
     }
 }
 
 /// Sends a request with a `timeout` on the whole response, so that a peer that never finishes
 /// responding cannot block exchanges with other peers.
 async fn sync_request(conn: &Conn, frame: &Frame, timeout: Duration) -> Option<Frame> {
-    tokio::time::timeout(timeout, conn::request(conn, frame, SYNC_TIMEOUT)).await.ok()?.ok()
+    tokio::time::timeout(timeout, send::request(conn, frame, SYNC_TIMEOUT)).await.ok()?.ok()
 }
 
 /// Runs an anti-entropy exchange with one peer. Concurrency is limited, because what the first peer
@@ -102,7 +102,7 @@ pub(crate) async fn exchange(state: &Arc<State>, conn: &Arc<Conn>) {
     state.gossip.on_head.notify(conn.node, ledger);
     let to_send = lock(&state.gossip.records).records_to_send(&wanted, include_own);
     for rumor in rumors(&to_send) {
-        conn::notify(state, conn, &rumor).await;
+        send::notify(state, conn, &rumor).await;
     }
     let member_states = lock(&state.gossip.records).filter_known(member_states, &[]);
     merge_member_states(state, conn.node, alive, member_states);
@@ -169,7 +169,7 @@ pub(crate) async fn rumor_loop(state: Arc<State>) {
             let count = if own { usize::MAX } else { FAN_OUT };
             for rumor in rumors(&records) {
                 for conn in random_peers(&state, count, from) {
-                    conn::notify(&state, &conn, &rumor).await;
+                    send::notify(&state, &conn, &rumor).await;
                 }
             }
         }

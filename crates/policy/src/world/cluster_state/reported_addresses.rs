@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::cluster_state::{ClusterState, Touched};
 use crate::objects::{Pod, PodRef, Text};
+use crate::world::cluster_state::{ClusterState, Touched};
 use weft_host::collections::CollectTree;
 
 /// A node's report of which pod has an address in one of its blocks.
@@ -22,12 +22,12 @@ pub struct PodAddressReport {
 
 /// The addresses of a pod for which its node has reported more than the API server.
 #[derive(Debug)]
-pub(super) struct NodeReportedAddresses {
+pub(in crate::world) struct NodeReportedAddresses {
     uid: Text,
     /// The addresses from the API server. Once they change, the node's reports are discarded.
     from_api: Box<[IpAddr]>,
     /// The addresses that the node reported.
-    pub(super) from_node: BTreeSet<IpAddr>,
+    pub(in crate::world) from_node: BTreeSet<IpAddr>,
 }
 
 impl NodeReportedAddresses {
@@ -41,7 +41,11 @@ impl NodeReportedAddresses {
 impl ClusterState {
     /// Applies a node's report. It is accepted only for a pod that the API server has scheduled on
     /// that node, because only the API server provides the pod's labels.
-    pub(super) fn apply_report(&mut self, report: PodAddressReport, touched: &mut Touched) {
+    pub(in crate::world) fn apply_report(
+        &mut self,
+        report: PodAddressReport,
+        touched: &mut Touched,
+    ) {
         let PodAddressReport { address, node, holder } = report;
         let holder = holder.and_then(|(key, uid)| {
             let pod = self.pod(&key)?;
@@ -84,7 +88,7 @@ impl ClusterState {
     }
 
     /// Adds the addresses that only its node has reported to a pod from the API server.
-    pub(super) fn add_reported_addresses(&mut self, pod: &mut Pod) {
+    pub(in crate::world) fn add_reported_addresses(&mut self, pod: &mut Pod) {
         let Some(reported) = self.reported.get(&pod.key) else { return };
         if reported.uid == pod.uid && reported.from_api == pod.addresses {
             pod.addresses = reported.all();

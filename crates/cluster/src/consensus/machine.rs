@@ -14,9 +14,9 @@ use weft_ipam::ledger::Ledger;
 use weft_proto::id::RaftId;
 use weft_proto::ledger::Command;
 
-use super::{Db, META, SNAPSHOT_DATA, SNAPSHOT_META};
 use crate::consensus::error::StoreError;
 use crate::consensus::replica::Replica;
+use crate::consensus::store::Db;
 use crate::consensus::types::{
     Applied, Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, position,
 };
@@ -58,26 +58,6 @@ impl Machine {
             ledger,
             applied: meta.last_log_id,
             membership: meta.last_membership,
-        })
-    }
-}
-
-impl Db {
-    fn load_snapshot(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, StoreError> {
-        let Some(meta) = self.get_meta(SNAPSHOT_META)? else { return Ok(None) };
-        match self.get_bytes(SNAPSHOT_DATA)? {
-            Some(data) => Ok(Some((meta, data))),
-            None => Err(self.damaged("a snapshot without its data")),
-        }
-    }
-
-    fn save_snapshot(&self, meta: &SnapshotMeta, data: &[u8]) -> Result<(), StoreError> {
-        let bytes = self.encode(SNAPSHOT_META, meta)?;
-        self.write("save a snapshot", |txn| {
-            let mut table = txn.open_table(META)?;
-            table.insert(SNAPSHOT_META, bytes.as_slice())?;
-            table.insert(SNAPSHOT_DATA, data)?;
-            Ok(())
         })
     }
 }

@@ -9,11 +9,12 @@ use weft_host::machine::spawn;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::NodeRecord;
 
-use super::targets::Phase;
+use super::handshake::dial;
+use crate::dialling::targets::Phase;
 use crate::net::MeshView;
 use crate::state::{State, lock};
-use crate::transport::handshake::{HANDSHAKE_TIMEOUT, dial};
 use crate::transport::pool::Conn;
+use crate::transport::tls::HANDSHAKE_TIMEOUT;
 
 /// Timeout for dialing a node behind NAT at its own address. Within its site, it responds
 /// immediately.

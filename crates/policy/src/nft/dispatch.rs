@@ -1,0 +1,21 @@
+//! Rules that send a packet to the chain of its local pod.
+
+use weft_netlink::nft::expr::{REG, Rule};
+use weft_proto::Family;
+
+use super::elements::map_name;
+use crate::state::{Direction, Slot};
+
+/// Returns the rule that jumps to the local pod's chain for one class of connections (`slot`).
+pub(super) fn dispatch_rule(slot: Slot, family: Family) -> Rule {
+    load_pod_address(Rule::default().family(family), slot.direction(), family).lookup(
+        &map_name(slot, family),
+        REG,
+        Some(0),
+    )
+}
+
+/// Loads the local pod's address: the source for egress, the destination for ingress.
+pub(super) fn load_pod_address(rule: Rule, direction: Direction, family: Family) -> Rule {
+    rule.load_address(direction == Direction::Egress, family, REG)
+}
