@@ -32,6 +32,7 @@ mod grow;
 mod harness;
 mod intruders;
 mod ipv6_only;
+mod kernel_constants;
 mod kubectl;
 mod kubernetes;
 mod kubernetes_addresses;
