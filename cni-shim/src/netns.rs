@@ -10,6 +10,7 @@ use nix::errno::Errno;
 use nix::libc::{NS_GET_NSTYPE, ioctl};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use weft_netlink::uapi::SIOCGSKNS;
 use weft_proto::cni::{CniError, code};
 
 use crate::net::KernelError;
@@ -22,10 +23,6 @@ pub(crate) struct Sandbox {
     path: String,
 }
 
-/// The ioctl that opens a socket's network namespace, available since Linux 4.10. The constant in
-/// `libc` has a type that musl's `ioctl` does not accept.
-const SIOCGSKNS: u16 = 0x894c;
-
 #[allow(unsafe_code, reason = "nix does not know this request")]
 fn is_netns(namespace: &File) -> bool {
     // SAFETY: the request has no argument.
@@ -34,7 +31,7 @@ fn is_netns(namespace: &File) -> bool {
 }
 
 /// Opens this thread's network namespace through a socket. Going through `/proc` would make the
-/// kernel create five entries for this thread, and remove them at exit.
+/// kernel create five entries for this thread, and remove them at exit. Requires Linux 4.10.
 #[allow(unsafe_code, reason = "nix does not know this request")]
 fn open_current() -> Result<File, Errno> {
     let socket = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;

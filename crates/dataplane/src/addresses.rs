@@ -130,8 +130,9 @@ pub(crate) fn read_routes(
 }
 
 /// Returns true for routes of the main table, and for routes of the `local` table that make an
-/// address local. Kernel-generated local routes are skipped because they only repeat the
-/// interface addresses. Transparent proxies have catch-all local routes, but in other tables.
+/// address local, except cached ones. Kernel-generated local routes are skipped because they only
+/// repeat the interface addresses. Transparent proxies have catch-all local routes, but in other
+/// tables.
 fn is_relevant(route: &route::Route) -> bool {
     let kernel = route.protocol == RTPROT_KERNEL;
     let local = route.table == RT_TABLE_LOCAL && route.kind == RTN_LOCAL;

@@ -12,11 +12,9 @@ use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, VXLAN, format_mac, is_host_ifname};
 
 use weft_netlink::devconf::DevConf;
+pub(crate) use weft_netlink::route::Mac;
 
 use crate::sysctl_paths::{IP_FORWARD, accept_ra_path, rp_filter_path};
-
-/// A MAC address.
-pub(crate) type Mac = [u8; 6];
 
 /// The type of a link, to the extent that weft distinguishes types.
 #[derive(Debug, Clone, PartialEq, Eq)]

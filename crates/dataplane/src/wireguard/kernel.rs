@@ -7,7 +7,7 @@ use std::slice;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use nix::libc::{EAFNOSUPPORT, EEXIST, ENODEV, ENOENT, EOPNOTSUPP, ESRCH};
+use nix::libc::{EAFNOSUPPORT, EEXIST, EINVAL, ENODEV, ENOENT, EOPNOTSUPP, ESRCH};
 use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL, WIREGUARD};
 
@@ -74,8 +74,10 @@ impl Kernel {
         for family in Family::ALL {
             let routes = route::dump(RTM_GETROUTE, Some(family)).attr(RTA_TABLE, ENCRYPTION_TABLE);
             let routes = self.route.query(&routes, |payload| parse_route(payload, index));
-            // The table exists only after its first route was added.
-            for (net, src) in ignore_errnos(routes, &[ENOENT])? {
+            // The table exists only after its first route was added. A kernel without IPv6 passes
+            // the request to all other families instead, and MPLS rejects the filter.
+            let empty: &[i32] = if family.is_ipv6() { &[ENOENT, EINVAL] } else { &[ENOENT] };
+            for (net, src) in ignore_errnos(routes, empty)? {
                 // Other software may have added a second route to the same destination.
                 let known = out.routes.entry(net).or_default();
                 *known = known.or(src);
@@ -276,6 +278,8 @@ mod tests {
         let rules = BTreeSet::from([rule(Family::V4), rule(Family::V6)]);
         let mut kernel = node.run(|| {
             let mut kernel = Kernel::open([0; 32]).unwrap();
+            assert!(kernel.observe().unwrap().routes.is_empty(), "the table does not exist yet");
+            assert!(kernel.addresses(u32::from(u16::MAX)).unwrap().is_empty(), "no such device");
             let mut ops: Vec<Op> = rules.iter().map(|rule| Op::AddRule(*rule)).collect();
             ops.extend(routes.iter().map(|(net, src)| Op::SetRoute(*net, src.unwrap())));
             ops.push(Op::AddAddress);

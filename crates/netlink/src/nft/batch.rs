@@ -48,7 +48,7 @@ impl<'a> Batch<'a> {
         let mut w = Writer::default();
         let seq = socket.next_seq();
         w.message(NFNL_MSG_BATCH_BEGIN, 0, seq, |w| {
-            nfgen_header(w, 0, NFNL_SUBSYS_NFTABLES.into())
+            nfgen_header(w, 0, NFNL_SUBSYS_NFTABLES.into());
         });
         Self { socket, table, w }
     }
@@ -84,7 +84,7 @@ impl<'a> Batch<'a> {
     pub fn commit(mut self) -> Result<(), NetlinkError> {
         let seq = self.socket.next_seq();
         self.w.message(NFNL_MSG_BATCH_END, 0, seq, |w| {
-            nfgen_header(w, 0, NFNL_SUBSYS_NFTABLES.into())
+            nfgen_header(w, 0, NFNL_SUBSYS_NFTABLES.into());
         });
         // Any message of the batch may return an error. No reply means that it was committed.
         let errors = self.socket.send(&self.w)?;

@@ -65,9 +65,7 @@ impl Rule {
         const SYN_RST_ACK: u8 = TCPHDR_SYN | TCPHDR_RST | TCPHDR_ACK;
         const CT_STATE_ESTABLISHED: u32 = 1 << 1;
         // Four bytes around the flags, which the kernel compares without a function call.
-        let flags = self
-            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 4, REG)
-            .mask(REG, &[0, SYN_RST_ACK, 0, 0]);
+        let flags = self.load_transport(12, 4).mask(REG, &[0, SYN_RST_ACK, 0, 0]);
         let syn =
             flags.equals(REG, &[0, TCPHDR_SYN, 0, 0]).l4proto(IPPROTO_TCP).in_direction(false);
         syn.load_ct(NFT_CT_STATE)
@@ -77,9 +75,6 @@ impl Rule {
 
     /// Matches a TCP packet with RST.
     pub fn tcp_reset(self) -> Self {
-        self.l4proto(IPPROTO_TCP)
-            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1, REG)
-            .mask(REG, &[TCPHDR_RST])
-            .differs(REG, &[0])
+        self.l4proto(IPPROTO_TCP).load_transport(13, 1).mask(REG, &[TCPHDR_RST]).differs(REG, &[0])
     }
 }

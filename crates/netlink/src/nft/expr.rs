@@ -61,6 +61,16 @@ impl Rule {
         })
     }
 
+    /// Loads `len` bytes of the network header into [`REG`].
+    pub(super) fn load_network(self, offset: u32, len: u32) -> Self {
+        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, len, REG)
+    }
+
+    /// Loads `len` bytes of the transport header into [`REG`].
+    pub(super) fn load_transport(self, offset: u32, len: u32) -> Self {
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, len, REG)
+    }
+
     pub(super) fn equals(self, reg: u32, value: &[u8]) -> Self {
         self.compare(reg, NFT_CMP_EQ, value)
     }
@@ -115,9 +125,7 @@ impl Rule {
             Family::V4 => 0x40,
             Family::V6 => 0x60,
         };
-        self.payload(NFT_PAYLOAD_NETWORK_HEADER, 0, 4, REG)
-            .mask(REG, &[0xf0, 0, 0, 0])
-            .equals(REG, &[version, 0, 0, 0])
+        self.load_network(0, 4).mask(REG, &[0xf0, 0, 0, 0]).equals(REG, &[version, 0, 0, 0])
     }
 
     pub fn l4proto(self, proto: u8) -> Self {
@@ -248,50 +256,38 @@ impl Rule {
         let shared = !u16::MAX.checked_shr((first ^ last).leading_zeros()).unwrap_or(0);
         // The four loaded bytes are the source port and the destination port.
         let ports = |port: u16| u32::from(port).to_be_bytes();
-        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 4, REG)
-            .mask(REG, &ports(shared))
-            .equals(REG, &ports(first & shared))
+        self.load_transport(0, 4).mask(REG, &ports(shared)).equals(REG, &ports(first & shared))
     }
 
     /// Matches an unfragmented packet. For IPv6, that means that UDP directly follows the fixed
     /// header. The rule must also match the family.
     pub fn unfragmented(self, family: Family) -> Self {
         if family == Family::V6 {
-            return self.payload(NFT_PAYLOAD_NETWORK_HEADER, 6, 1, REG).equals(REG, &[IPPROTO_UDP]);
+            return self.load_network(6, 1).equals(REG, &[IPPROTO_UDP]);
         }
         const IP_MF_OR_OFFSET: [u8; 4] = [0, 0, 0x3f, 0xff];
-        self.payload(NFT_PAYLOAD_NETWORK_HEADER, 4, 4, REG)
-            .mask(REG, &IP_MF_OR_OFFSET)
-            .equals(REG, &[0; 4])
+        self.load_network(4, 4).mask(REG, &IP_MF_OR_OFFSET).equals(REG, &[0; 4])
     }
 
     /// Matches a source port of at least `first`. The rule must also match the protocol.
     pub fn min_sport(self, first: u16) -> Self {
-        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, REG).compare(
-            REG,
-            NFT_CMP_GTE,
-            &first.to_be_bytes(),
-        )
+        self.load_transport(0, 2).compare(REG, NFT_CMP_GTE, &first.to_be_bytes())
     }
 
     /// Matches a source port of at most `last`. The rule must also match the protocol.
     pub fn max_sport(self, last: u16) -> Self {
-        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, REG).compare(
-            REG,
-            NFT_CMP_LTE,
-            &last.to_be_bytes(),
-        )
+        self.load_transport(0, 2).compare(REG, NFT_CMP_LTE, &last.to_be_bytes())
     }
 
     /// Matches if the UDP payload does not start with this byte. The rule must also match the
     /// protocol.
     pub fn not_first_udp_byte(self, first: u8) -> Self {
-        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 8, 1, REG).differs(REG, &[first])
+        self.load_transport(8, 1).differs(REG, &[first])
     }
 
     /// Matches the ICMP type, which is the first byte after the network header.
     pub fn icmp_type(self, value: u8) -> Self {
-        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1, REG).equals(REG, &[value])
+        self.load_transport(0, 1).equals(REG, &[value])
     }
 
     /// Matches if the key that starts at `reg` is in `set`. For a map, loads the value into `to`.
@@ -441,7 +437,7 @@ impl Rule {
     pub fn tcp_not_syn(self) -> Self {
         const FIN_SYN_RST_ACK: u8 = TCPHDR_FIN | TCPHDR_SYN | TCPHDR_RST | TCPHDR_ACK;
         self.l4proto(IPPROTO_TCP)
-            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1, REG)
+            .load_transport(13, 1)
             .mask(REG, &[FIN_SYN_RST_ACK])
             .differs(REG, &[TCPHDR_SYN])
     }
@@ -493,7 +489,7 @@ impl Rule {
     /// Matches TCP flags with SYN set and RST clear. Does not check that the protocol is TCP.
     pub fn syn(self) -> Self {
         // Loads the flags together with the byte before them and the window after them.
-        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 4, REG)
+        self.load_transport(12, 4)
             .mask(REG, &[0, TCPHDR_SYN | TCPHDR_RST, 0, 0])
             .equals(REG, &[0, TCPHDR_SYN, 0, 0])
     }

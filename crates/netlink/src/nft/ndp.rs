@@ -40,7 +40,7 @@ impl Rule {
             .set_payload(NFT_PAYLOAD_LL_HEADER, 6, &mac)
             .load_address(true, Family::V6, REG)
             .store_payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16)
-            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, TARGET_OFFSET, 16, REG)
+            .load_transport(TARGET_OFFSET, 16)
             .store_payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16)
             .set_payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, &[ND_NEIGHBOR_ADVERT, 0])
             .set_payload(NFT_PAYLOAD_TRANSPORT_HEADER, FLAGS_OFFSET, &[flags, 0, 0, 0])
@@ -59,10 +59,10 @@ impl Rule {
         const HEADER: [u8; 4] = [0, 32, IPPROTO_ICMPV6, 255];
         self.meta(NFT_META_PROTOCOL, REG)
             .equals(REG, &ETH_P_IPV6.to_be_bytes())
-            .payload(NFT_PAYLOAD_NETWORK_HEADER, 4, 4, REG)
+            .load_network(4, 4)
             .equals(REG, &HEADER)
             .icmp_type(ND_NEIGHBOR_SOLICIT)
-            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, OPTION_OFFSET, 2, REG)
+            .load_transport(OPTION_OFFSET, 2)
             .equals(REG, &SOURCE_MAC_OPTION)
     }
 

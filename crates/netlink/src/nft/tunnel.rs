@@ -7,8 +7,7 @@ impl Rule {
     /// Matches the VNI of a VXLAN packet. The rule must also match the protocol and port.
     pub fn vni(self, vni: u32) -> Self {
         // The VNI follows the UDP header and the VXLAN flags. The last byte is reserved.
-        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 4, REG)
-            .equals(REG, &(vni << 8).to_be_bytes())
+        self.load_transport(12, 4).equals(REG, &(vni << 8).to_be_bytes())
     }
 
     /// Matches if the packet's mark equals `mark`.

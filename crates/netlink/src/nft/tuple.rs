@@ -50,7 +50,7 @@ impl Rule {
         self.l4proto(IPPROTO_TCP)
             .load_immediate(REG, &[0, TCPHDR_RST])
             .write_tcp_word(WINDOW)
-            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, FLAGS, 1, REG)
+            .load_transport(FLAGS, 1)
             .write_byte_without_checksum(WINDOW + 1)
             .load_immediate(REG, &[TCPHDR_RST])
             .write_byte_without_checksum(FLAGS)

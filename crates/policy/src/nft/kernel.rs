@@ -102,7 +102,7 @@ pub(crate) fn exists(socket: &mut NetlinkSocket) -> Result<bool, NetlinkError> {
     let mut found = false;
     let all = |w: &mut Writer| nfgen_header(w, NFPROTO_INET, 0);
     socket.dump_nft(NFT_MSG_GETTABLE, all, |_, payload| {
-        found |= attrs_for_table(payload, TABLE).is_some()
+        found |= attrs_for_table(payload, TABLE).is_some();
     })?;
     Ok(found)
 }

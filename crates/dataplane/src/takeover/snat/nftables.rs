@@ -22,7 +22,7 @@ pub(super) fn evaluate(
     let mut base_chains = Vec::new();
     let all = |w: &mut Writer| nfgen_header(w, 0, 0);
     socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
-        base_chains.extend(parse_base_chain(payload, family))
+        base_chains.extend(parse_base_chain(payload, family));
     })?;
     let mut result = Ok(());
     for (table_family, table, start) in base_chains {
