@@ -11,9 +11,10 @@ use weft_policy::NO_POLICY;
 use weft_policy::explain::{Endpoint, ExplainQuery, Explanation, PortSpec};
 use weft_policy::state::Protocol;
 
+use crate::request::query_param;
 use crate::response::{json, v1_error, with_timeout};
-use crate::routes::query_param;
-use crate::v1::{ApiState, bad_request, json_result};
+use crate::state::ApiState;
+use crate::v1::{bad_request, json_result};
 
 /// Timeout for explaining a connection's policy verdict. It is generous, because the policy engine
 /// may be busy applying a large change.

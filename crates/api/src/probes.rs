@@ -11,8 +11,9 @@ use weft_proto::api::reason::Property;
 use weft_proto::api::{Condition, Health};
 use weft_status::{flows, metrics, report, weave};
 
+use crate::request::{not_found, query_param};
 use crate::response::{json, metrics as metrics_response, ok, plain_error, unavailable};
-use crate::routes::{Api, not_found, query_param};
+use crate::state::Api;
 
 /// Timeout for collecting the flow metrics of a scrape. It is shorter than Prometheus's scrape
 /// timeout of 10 s, so that slow flow collection does not make a scrape lose the other metrics.

@@ -22,7 +22,8 @@ use weft_host::rate_limit::LogSampler;
 use crate::Limits;
 use crate::backend::Backends;
 use crate::pending_claims::PendingClaims;
-use crate::routes::{self, Api, LocalAuth};
+use crate::routes;
+use crate::state::{Api, LocalAuth};
 use crate::stats::ApiStats;
 use crate::token::Token;
 

@@ -18,8 +18,9 @@ use crate::backend::Observer;
 use crate::guard::{check_host, has_token};
 use crate::messages::{Document, Scope, Selection};
 use crate::page;
+use crate::request::query_param;
 use crate::response::{error_for_path, ok, v1_error, with_timeout};
-use crate::routes::{Api, query_param};
+use crate::state::Api;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 const DEFAULT_FLOW_LIMIT: usize = 100;

@@ -13,10 +13,11 @@ use ipnet::IpNet;
 use serde_json::json;
 use weft_cluster::leases::BackendError;
 
+use crate::request::{form_values, parse_wait, query_param};
 use crate::response::{
     HandlerResult, json as json_response, no_content, ok, plain_error, unavailable, with_timeout,
 };
-use crate::routes::{Api, form_values, parse_wait, query_param};
+use crate::state::Api;
 
 /// Weave Net's placeholder for "no container ID" in `/ip/{id}` routes. The address itself is then
 /// used as the ID.

@@ -4,9 +4,11 @@
 use std::ffi::OsString;
 
 use clap::{
-    Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum,
+    Arg, ArgMatches, Command, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum,
 };
 use weft_config::{Flags, VARS};
+
+use crate::output::OutputArg;
 
 /// The environment variables that client commands need to find the running agent.
 const CLIENT_VARS: &[&str] = &["HTTP_ADDR", "RUN_DIR"];
@@ -19,23 +21,6 @@ const FULL_CONFIG_COMMANDS: &[&str] = &["run", "config", "takeover", "cleanup"];
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Cmd>,
-}
-
-/// Output format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum Output {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// JSON, for scripts
-    Json,
-}
-
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct OutputArg {
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
-    pub(crate) output: Output,
 }
 
 /// A section of the status output.

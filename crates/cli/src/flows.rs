@@ -6,9 +6,9 @@ use clap::Args;
 use weft_proto::api::flows::{Flows, MAX_FLOWS};
 use weft_status::flows::render;
 
-use crate::args::{Output, OutputArg};
 use crate::client::{Client, url_encode};
 use crate::out::Printer;
+use crate::output::{Output, OutputArg};
 
 #[derive(Debug, Args)]
 pub(crate) struct FlowsArgs {

@@ -7,6 +7,7 @@ mod diagnose;
 mod explain;
 mod flows;
 mod out;
+mod output;
 mod recover;
 mod remote;
 mod running_config;
@@ -31,8 +32,7 @@ use weft_proto::settings::Takeover;
 use args::{Cli, Cmd, PolicyCmd};
 use client::Client;
 use out::{Printer, print_stderr};
-
-pub use args::Output;
+pub use output::Output;
 
 /// Exit code for an invalid command line or configuration, as in `sysexits.h`.
 const EX_USAGE: u8 = 64;

@@ -9,9 +9,9 @@ use weft_cluster::consensus::RecoverError;
 use weft_host::text::sanitize;
 use weft_proto::api::{Condition, Reason, Status, VoterStatus};
 
-use crate::args::Output;
 use crate::client::Client;
 use crate::out::Printer;
+use crate::output::Output;
 use crate::remote::print_result;
 
 /// Rebuilds the Raft quorum from this node if `yes` is set. Otherwise only describes what it would

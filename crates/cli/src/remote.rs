@@ -3,15 +3,17 @@
 use std::process::ExitCode;
 use std::time::Duration;
 use weft_status::cluster;
+use weft_status::columns::format_columns;
 
 use serde_json::{Value, json};
 use weft_host::text::sanitize;
 use weft_proto::api::{ClusterStatus, Health, LeaseInfo, Status};
 use weft_status::{View, policy, screen, weave};
 
-use crate::args::{Output, StatusSection};
+use crate::args::StatusSection;
 use crate::client::{Client, ClientError, url_encode};
 use crate::out::{Printer, print_stderr, use_color};
+use crate::output::Output;
 
 /// Interval between refreshes with `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -210,7 +212,7 @@ fn lease_table(leases: &[LeaseInfo]) -> String {
             sanitize(if lease.host_ifname.is_empty() { "-" } else { &lease.host_ifname }),
         ]);
     }
-    screen::format_columns(&rows)
+    format_columns(&rows)
 }
 
 pub(crate) fn print_result(

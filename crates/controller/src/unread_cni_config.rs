@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use weft_kube::node::Node;
-use weft_pods::cni::CONFLIST;
+use weft_pods::conflist::CONFLIST;
 use weft_proto::api::{Condition, Health, Reason};
 
 /// How long the Node may report a missing CNI configuration after weft has installed it, before a

@@ -14,18 +14,15 @@ use weft_host::files;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::conflist::{self, Merged};
+use crate::conflist::{CONFLIST, PLUGIN, is_config_file};
 use crate::multus::{self, DefaultNetwork};
 use crate::sweep;
 
-/// Name of the configuration file. It sorts before those of most other CNI plugins.
-pub const CONFLIST: &str = "10-weft.conflist";
 /// Name of a symlink to the configuration file that sorts before other plugins' files. It is used
 /// while another CNI plugin keeps rewriting its own file.
 pub const PRIORITY_CONFLIST: &str = "00-weft.conflist";
 /// Name under which an unusable conflist is saved. Runtimes ignore files with this extension.
 const BAD_CONFLIST: &str = "10-weft.conflist.bad";
-/// Name of the plugin binary.
-pub const PLUGIN: &str = "weft";
 
 /// Name of the plugin that containerd runs for every pod, regardless of the network.
 const LOOPBACK: &str = "loopback";
@@ -262,11 +259,6 @@ fn find_shadowing_name(mut names: Vec<String>, read: impl Fn(&str) -> Vec<u8>) -
         return (!leads_to_weft).then_some(name);
     }
     None
-}
-
-/// Returns true if runtimes read a file with this name as CNI configuration.
-pub fn is_config_file(name: &str) -> bool {
-    [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end))
 }
 
 /// Returns true if `plugin` appears as a plugin type anywhere in the configuration.

@@ -11,7 +11,15 @@ use serde_json::{Value, json};
 use weft_config::text_encoding;
 use weft_proto::cni::{OLDEST_VERSION, SpecVersion};
 
-use crate::cni::PLUGIN;
+/// Name of the configuration file. It sorts before those of most other CNI plugins.
+pub const CONFLIST: &str = "10-weft.conflist";
+/// Name of the plugin binary.
+pub const PLUGIN: &str = "weft";
+
+/// Returns true if runtimes read a file with this name as CNI configuration.
+pub fn is_config_file(name: &str) -> bool {
+    [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end))
+}
 
 /// Subdirectory next to the conflist, named after the network. libcni 1.3 and later append the
 /// plugins in it to the conflist.

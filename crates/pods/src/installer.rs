@@ -12,6 +12,7 @@ use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::cni::{ConflistOptions, conflist};
 
 use crate::cni::{self, InstallError};
+use crate::conflist;
 use crate::multus;
 
 /// Runs before weft's CNI configuration, which is the second argument, is installed. A migration
@@ -90,7 +91,7 @@ fn not_first_condition(path: &Path) -> Condition {
         Reason::CniNotFirst,
         format!(
             "{path} sorts before {}, and runtimes use the first file: new pods get that network",
-            cni::CONFLIST
+            conflist::CONFLIST
         ),
         format!(
             "delete that network's DaemonSet so that it cannot recreate the file; then run `mv \

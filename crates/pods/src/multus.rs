@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cni::{CONFLIST, is_config_file};
+use crate::conflist::{CONFLIST, is_config_file};
 
 /// How a Multus configuration names the default network of pods.
 #[derive(Debug, PartialEq, Eq)]

@@ -6,7 +6,8 @@ use weft_host::text::{pluralize, sanitize};
 use weft_proto::api::{ClusterStatus, Health, NodeSummary};
 
 use crate::View;
-use crate::screen::{format_columns, health_label};
+use crate::columns::format_columns;
+use crate::screen::health_label;
 use crate::text::format_duration;
 
 /// The state of a node whose agent does not respond.

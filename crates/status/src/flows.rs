@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use weft_host::text::{pluralize, sanitize};
 use weft_proto::api::flows::{Flow, FlowEndpoint, Flows};
 
-use crate::metrics::MetricsWriter;
-use crate::screen::format_columns;
+use crate::columns::format_columns;
+use crate::metrics_writer::MetricsWriter;
 use crate::text::format_duration;
 
 /// Renders the output of `agent flows`.

@@ -1,9 +1,11 @@
 //! Renders a node's [`weft_proto::api::Status`] for operators and monitoring systems.
 
 pub mod cluster;
+pub mod columns;
 pub mod condition_docs;
 pub mod flows;
 pub mod metrics;
+mod metrics_writer;
 pub mod policy;
 pub mod report;
 pub mod request_stats;

@@ -7,8 +7,8 @@ use weft_host::text::{format_utc, join_first, pluralize, sanitize};
 use weft_policy::NO_POLICY;
 use weft_proto::api::{PolicyDirection, PolicyPod, PolicyStatus, PolicyTable};
 
-use crate::metrics::{MetricsWriter, flag};
-use crate::screen::format_columns;
+use crate::columns::format_columns;
+use crate::metrics_writer::{MetricsWriter, flag};
 use crate::text::format_duration;
 
 /// Maximum number of pods shown. `-o json` shows all.

@@ -2,7 +2,6 @@
 
 use std::fmt::Write;
 
-use unicode_width::UnicodeWidthStr;
 use weft_host::text::{join_first, pluralize, sanitize};
 use weft_proto::api::{
     Condition, ConsensusStatus, DataplaneStatus, Health, IpamStatus, KubernetesStatus,
@@ -10,6 +9,7 @@ use weft_proto::api::{
 };
 
 use crate::View;
+use crate::columns::format_columns;
 use crate::text::{counts_by_family, format_age, format_duration, format_list, format_millis};
 
 /// Maximum number of members shown. `-o json` shows all.
@@ -252,26 +252,6 @@ fn member_table(status: &Status) -> String {
             unhealthy => format!("{unhealthy} of them unhealthy"),
         };
         let _ = writeln!(text, "  … {} more, {unhealthy}, see -o json", hidden.len());
-    }
-    text
-}
-
-/// Formats rows as left-aligned columns, two spaces apart, without trailing spaces.
-pub fn format_columns<const N: usize>(rows: &[[String; N]]) -> String {
-    let mut widths = [0; N];
-    for row in rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.width());
-        }
-    }
-    let mut text = String::new();
-    for row in rows {
-        let mut line = String::new();
-        for (width, cell) in widths.iter().zip(row) {
-            // `format!` pads by character count, but some characters are two columns wide.
-            let _ = write!(line, "  {cell}{:1$}", "", width - cell.width());
-        }
-        let _ = writeln!(text, "{}", line.trim_end());
     }
     text
 }

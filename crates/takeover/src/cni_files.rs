@@ -9,8 +9,9 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use weft_config::Config;
 use weft_host::files;
-use weft_pods::cni::{self, CONFLIST, InstallError, PRIORITY_CONFLIST, read_json};
+use weft_pods::cni::{self, InstallError, PRIORITY_CONFLIST, read_json};
 use weft_pods::conflist;
+use weft_pods::conflist::{CONFLIST, is_config_file};
 use weft_pods::multus::{self, DefaultNetwork};
 
 use crate::{TakeoverRecord, chained};
@@ -25,7 +26,7 @@ pub(crate) fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let files = entries.filter(|entry| !entry.path().is_dir());
     let mut names: Vec<String> = files.filter_map(|it| it.file_name().into_string().ok()).collect();
-    names.retain(|name| cni::is_config_file(name));
+    names.retain(|name| is_config_file(name));
     names.sort_unstable();
     names
 }

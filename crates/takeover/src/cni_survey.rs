@@ -8,11 +8,13 @@ use serde_json::Value;
 use weft_cluster::identity::node_key::has_raft_log;
 use weft_config::Config;
 use weft_dataplane::takeover::device_names;
-use weft_pods::cni::{self, CONFLIST, PLUGIN, PRIORITY_CONFLIST};
+use weft_pods::cni::{self, PRIORITY_CONFLIST};
+use weft_pods::conflist::{CONFLIST, PLUGIN};
 use weft_pods::multus::{self, DefaultNetwork};
 
 use crate::cni_files::{delegates_to, multus_file, names};
-use crate::survey::{self, Network, Plan};
+use crate::plan::Plan;
+use crate::survey::{self, Network};
 use crate::{chained, flannel, weave};
 
 /// Where `host-local` and flannel's plugin keep their state by default.

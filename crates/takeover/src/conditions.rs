@@ -3,7 +3,8 @@
 use ipnet::IpNet;
 use weft_proto::api::{Condition, Health, Reason};
 
-use crate::survey::{Network, Plan};
+use crate::plan::Plan;
+use crate::survey::Network;
 use crate::{Blocked, TakeoverRecord};
 
 pub(crate) fn migrated(record: &TakeoverRecord) -> Condition {

@@ -9,8 +9,7 @@ use ipnet::IpNet;
 use weft_config::Config;
 use weft_dataplane::takeover::{device_names, has_ipsec_for};
 
-use crate::networks::NetworkKind;
-use crate::survey::{Plan, REPLACE_HINT};
+use crate::plan::{NetworkKind, Plan, REPLACE_HINT};
 
 /// Name prefix of flannel's tunnel interfaces.
 pub(crate) const TUNNEL_PREFIX: &str = "flannel";

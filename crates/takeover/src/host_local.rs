@@ -15,7 +15,7 @@ use weft_proto::attachment::{Alias, AttachmentKey};
 
 use crate::TakeoverRecord;
 use crate::cache::{self, CachedAttachment};
-use crate::networks::NetworkKind;
+use crate::plan::NetworkKind;
 
 /// Number of free addresses at the end of the node's subnet that are left to pods that the previous
 /// CNI plugin still starts after the migration.

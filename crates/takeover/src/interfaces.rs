@@ -9,7 +9,7 @@ use weft_proto::Family;
 use weft_proto::api::{NodeTakeover, Stage};
 use weft_proto::settings::Takeover;
 
-use crate::survey::Plan;
+use crate::plan::Plan;
 
 /// Adds to the migration plan the obstacles that flannel's interfaces show, and the subnets that
 /// the node may claim.

@@ -18,6 +18,7 @@ mod migration;
 pub mod mode;
 mod networks;
 mod old_agent;
+mod plan;
 mod probes;
 pub mod report;
 pub mod restore;
@@ -44,8 +45,8 @@ use weft_proto::settings::{EncryptionMode, Takeover};
 
 use conditions::{blocked, migrated, ready_to_migrate};
 use migration::{adopt, claim_blocks, take_host_ports};
-use networks::NetworkKind;
-use survey::{Network, Plan, REPLACE_HINT};
+use plan::{NetworkKind, Plan, REPLACE_HINT};
+use survey::Network;
 
 pub use cni_survey::uses_weave_net;
 pub use migration::{Migration, adopt_at_startup};

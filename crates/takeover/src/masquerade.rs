@@ -4,26 +4,17 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result};
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 use weft_config::{Config, Source};
 use weft_dataplane::takeover::EgressNat;
 use weft_host::files;
 use weft_proto::Family;
 
-use crate::survey::Plan;
+use crate::plan::{Masquerading, Plan};
 
 /// File in `STATE_DIR` that stores the masquerading behavior kept from the previous CNI plugin. It
 /// outlives `--finish`, and `--undo` removes it.
 const MASQUERADE_FILE: &str = "takeover-masquerade.json";
 const VARIABLES: [&str; 2] = ["MASQUERADE", "NO_MASQUERADE_CIDRS"];
-
-/// Which egress traffic of pods is masqueraded.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Masquerading {
-    enabled: bool,
-    /// Destinations that see the pod's own address.
-    except: Vec<IpNet>,
-}
 
 impl Default for Masquerading {
     fn default() -> Self {

@@ -21,7 +21,7 @@ use weft_proto::id::NodeId;
 use weft_proto::names;
 
 use crate::conditions::{address_conflict, block_taken, blocks_missing};
-use crate::networks::NetworkKind;
+use crate::plan::NetworkKind;
 use crate::{PROPOSAL_TIMEOUT, RETRY_INTERVAL, TakeoverRecord, host_local, restore};
 
 /// The migration of this node, from its start until the old network is removed or restored.

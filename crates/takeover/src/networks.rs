@@ -11,20 +11,8 @@ use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::names::host_ifname;
 
 use crate::cache::CachedAttachment;
-use crate::survey::Plan;
+use crate::plan::{NetworkKind, Plan};
 use crate::{TakeoverRecord, flannel, host_local, weave};
-
-/// A CNI plugin that weft can migrate from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NetworkKind {
-    /// Each node has its own subnet of the pod CIDR, and a bridge for it.
-    Flannel,
-    /// flannel's subnets and tunnels, with pods attached by Calico's plugin.
-    Canal,
-    /// One virtual bridge that spans all nodes, and an agent that forwards packets between them.
-    /// That agent keeps running until all nodes have migrated.
-    Weave,
-}
 
 impl NetworkKind {
     /// Identifies the previous CNI plugin by the `type` in its network configuration.

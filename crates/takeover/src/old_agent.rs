@@ -14,7 +14,7 @@ use weft_kube::{Kube, KubeError};
 use weft_proto::api::takeover::OldAgent;
 
 use crate::TakeoverRecord;
-use crate::networks::NetworkKind;
+use crate::plan::NetworkKind;
 
 const API_TIMEOUT: Duration = Duration::from_secs(3);
 /// The Node annotation in which k3s records its command line and configuration file.

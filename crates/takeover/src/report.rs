@@ -11,7 +11,7 @@ use weft_proto::api::Stage;
 use weft_proto::attachment::Alias;
 
 use crate::cni_survey::{find_network, find_unconfigured_network};
-use crate::survey::Plan;
+use crate::plan::Plan;
 use crate::{UNSUPPORTED, examine, read_record};
 
 /// The current migration state of this node.

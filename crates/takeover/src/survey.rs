@@ -5,19 +5,15 @@ use serde_json::Value;
 use weft_dataplane::takeover::Layout;
 use weft_ipam::block_prefix_len;
 use weft_proto::Family;
-use weft_proto::api::PortMapping;
 use weft_proto::attachment::{Alias, Origin};
 use weft_proto::ledger::format_ranges;
 use weft_proto::names::host_ifname;
 
 use crate::cache::CachedAttachment;
-use crate::masquerade::Masquerading;
-use crate::networks::NetworkKind;
+use crate::plan::{NetworkKind, Plan, Pod, REPLACE_HINT};
 
 /// Maximum number of interfaces named in a message. The rest are counted.
 const MAX_LISTED_DEVICES: usize = 5;
-/// The advice for cases in which a live migration is not possible.
-pub(crate) const REPLACE_HINT: &str = "replace that network and recreate all its pods instead";
 
 /// Another CNI plugin, as described by its configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,32 +58,6 @@ pub(crate) fn active_network(
         None => UNSUPPORTED_PLUGINS.contains(&plugin.as_str()).then_some(None)?,
     };
     Some(Network { file, name, plugin, bridge })
-}
-
-/// A pod as weft will record it, with its host ports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Pod {
-    pub(crate) alias: Alias,
-    pub(crate) port_mappings: Vec<PortMapping>,
-}
-
-/// What a takeover would do on this node.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Plan {
-    /// The node's own address in each pod subnet, with the subnet's prefix length. One per family,
-    /// IPv4 first.
-    pub(crate) gateways: Vec<IpNet>,
-    pub(crate) pods: Vec<Pod>,
-    /// This node's share of the pod CIDR.
-    pub(crate) parts: Vec<IpNet>,
-    /// Problems that prevent the takeover, each with its fix.
-    pub(crate) obstacles: Vec<String>,
-    /// What the takeover keeps, and what the operator still has to do.
-    pub(crate) notes: Vec<String>,
-    /// The pod subnets that flannel has assigned to this node.
-    pub(crate) subnets: Vec<IpNet>,
-    /// The old network's masquerading, if weft is to keep it instead of its default.
-    pub(crate) masquerading: Option<Masquerading>,
 }
 
 /// Returns an obstacle for each mismatch between the gateways' subnets and weft's ranges.

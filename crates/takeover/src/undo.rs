@@ -16,7 +16,7 @@ use weft_proto::ledger::{Op, Outcome};
 
 use crate::conditions::{hand_back_pending, unfinished};
 use crate::migration::Migration;
-use crate::networks::NetworkKind;
+use crate::plan::NetworkKind;
 use crate::{
     Blocked, PROPOSAL_TIMEOUT, RECORD_FILE, RETRY_INTERVAL, TakeoverRecord, cni_files, host_local,
     old_agent, restore,

@@ -30,6 +30,7 @@ mod files;
 mod footprint;
 mod grow;
 mod harness;
+mod import_cycles;
 mod intruders;
 mod ipv6_only;
 mod kernel_constants;

@@ -14,9 +14,9 @@ use weft_diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
 use weft_host::text::{pluralize, sanitize};
 
 use super::{exit_code, parse_reply, run_on_nodes};
-use crate::args::{Output, OutputArg};
 use crate::client::Client;
 use crate::out::Printer;
+use crate::output::{Output, OutputArg};
 
 /// Base timeout for the first step of `agent test`, in which the nodes open their probe ports. A
 /// node that takes longer is excluded from the test.

@@ -18,9 +18,9 @@ use weft_kube::service_backends::Frontend;
 use super::endpoints::locate;
 use super::test::run_test_steps;
 use super::{exit_code, parse_reply, run_on_nodes};
-use crate::args::{Output, OutputArg};
 use crate::client::Client;
 use crate::out::{Printer, print_stderr};
+use crate::output::{Output, OutputArg};
 
 const HOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for finding out whether the destination is a service or a host port. It covers several

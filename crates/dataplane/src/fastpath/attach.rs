@@ -7,7 +7,7 @@ use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
 use weft_proto::settings::EncryptionMode;
 
-use super::loading::Side;
+use super::loading::{Side, Slots};
 use super::slow_path::{SlowPathDevices, SlowPathReason};
 use crate::model::{Link, LinkKind, Mac, Observed};
 use crate::netlink::send_all;
@@ -29,9 +29,6 @@ const SLOTS: [(Family, u32); 4] = [
     (Family::V6, CLSACT_INGRESS),
     (Family::V6, CLSACT_EGRESS),
 ];
-
-/// One value per filter: IPv4 ingress, IPv4 egress, IPv6 ingress, IPv6 egress.
-pub(super) type Slots<T> = [Option<T>; 4];
 
 /// The qdiscs and filters of a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

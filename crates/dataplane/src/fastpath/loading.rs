@@ -14,8 +14,10 @@ use weft_bpf::{Config, LoadOutcome, MappedArray, Program, build_bundle, delegati
 use weft_host::{files, linux};
 use weft_proto::names::{BPF_REQUEST_FILE, BPF_SOCKET_FILE};
 
-use super::attach::Slots;
 use super::flows::Flows;
+
+/// One value per filter: IPv4 ingress, IPv4 egress, IPv6 ingress, IPv6 egress.
+pub(super) type Slots<T> = [Option<T>; 4];
 
 /// The kind of egress device on which a flow is learned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::messages::{Document, Selection};
 use weft_cluster::leases::BackendError;
 use weft_mesh::net::{CallError, PeerNet, Service};
+use weft_overlay::probe::meter::MAX_METERED_PEERS;
 use weft_overlay::query::{QueryError, other_nodes, require_key};
 use weft_overlay::short_name;
 use weft_proto::api::network::{NodeReport, PathState};
@@ -17,9 +18,12 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Failure, ViewQuery, ViewReply};
 
 use super::report::{build_report, list_pods};
-use super::rounds::MAX_SMALL_CLUSTER_NODES;
 use super::{WebUi, to_document};
 use crate::flows;
+
+/// Maximum size of a cluster in which the web UI queries every node for all its paths in every
+/// polling round.
+pub(super) const MAX_SMALL_CLUSTER_NODES: usize = MAX_METERED_PEERS;
 
 /// Maximum number of unhealthy paths that a node reports in a large cluster.
 const MAX_FAULTY_PATHS: usize = 8;

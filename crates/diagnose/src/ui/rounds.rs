@@ -12,7 +12,6 @@ use weft_host::demand::Demand;
 use weft_host::machine::now_ms;
 use weft_mesh::net::PeerNet;
 use weft_overlay::cluster_status::error_summary;
-use weft_overlay::probe::meter::MAX_METERED_PEERS;
 use weft_overlay::query::{QueryError, other_nodes, read_json};
 use weft_proto::api::Health;
 use weft_proto::api::network::NodeReport;
@@ -21,12 +20,9 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Summary, SummaryQuery};
 
 use super::overview::{Reports, build_overview};
-use super::queries::{ViewRequest, query_json};
+use super::queries::{MAX_SMALL_CLUSTER_NODES, ViewRequest, query_json};
 use super::{WebUi, to_document};
 
-/// Maximum size of a cluster in which the web UI queries every node for all its paths in every
-/// polling round.
-pub(super) const MAX_SMALL_CLUSTER_NODES: usize = MAX_METERED_PEERS;
 /// Number of nodes queried per second in larger clusters. Each query may occupy a connection for 20
 /// s, and enough of the default `CONN_LIMIT` must remain for flows and for the agent's own work.
 const QUERIES_PER_SECOND: usize = 4;

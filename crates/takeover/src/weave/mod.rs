@@ -22,7 +22,7 @@ use weft_proto::ledger::format_ranges;
 use weft_proto::names::{BRIDGE, EXPOSE_ID};
 use weft_proto::settings::EncryptionMode;
 
-use crate::survey::{Plan, REPLACE_HINT};
+use crate::plan::{Plan, REPLACE_HINT};
 
 pub(crate) const PLUGIN: &str = "weave-net";
 /// Name prefix of the interfaces between Weave Net's bridge and its tunnels.

@@ -1,0 +1,56 @@
+//! The plan for migrating one node.
+
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde::Serialize;
+use weft_proto::api::PortMapping;
+use weft_proto::attachment::Alias;
+
+/// A CNI plugin that weft can migrate from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NetworkKind {
+    /// Each node has its own subnet of the pod CIDR, and a bridge for it.
+    Flannel,
+    /// flannel's subnets and tunnels, with pods attached by Calico's plugin.
+    Canal,
+    /// One virtual bridge that spans all nodes, and an agent that forwards packets between them.
+    /// That agent keeps running until all nodes have migrated.
+    Weave,
+}
+
+/// The advice for cases in which a live migration is not possible.
+pub(crate) const REPLACE_HINT: &str = "replace that network and recreate all its pods instead";
+
+/// A pod as weft will record it, with its host ports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Pod {
+    pub(crate) alias: Alias,
+    pub(crate) port_mappings: Vec<PortMapping>,
+}
+
+/// What a takeover would do on this node.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plan {
+    /// The node's own address in each pod subnet, with the subnet's prefix length. One per family,
+    /// IPv4 first.
+    pub(crate) gateways: Vec<IpNet>,
+    pub(crate) pods: Vec<Pod>,
+    /// This node's share of the pod CIDR.
+    pub(crate) parts: Vec<IpNet>,
+    /// Problems that prevent the takeover, each with its fix.
+    pub(crate) obstacles: Vec<String>,
+    /// What the takeover keeps, and what the operator still has to do.
+    pub(crate) notes: Vec<String>,
+    /// The pod subnets that flannel has assigned to this node.
+    pub(crate) subnets: Vec<IpNet>,
+    /// The old network's masquerading, if weft is to keep it instead of its default.
+    pub(crate) masquerading: Option<Masquerading>,
+}
+
+/// Which egress traffic of pods is masqueraded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Masquerading {
+    pub(crate) enabled: bool,
+    /// Destinations that see the pod's own address.
+    pub(crate) except: Vec<IpNet>,
+}
