@@ -1,13 +1,11 @@
 //! Fuzzes the HTTP server and the HTTP client of the local API.
 
 use std::sync::Arc;
-use weft_api::Limits;
-use weft_api::Limits;
-use weft_api::backend::Backends;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-use weft_api::{ApiOptions, Token};
+use weft_api::backend::Backends;
+use weft_api::{ApiOptions, Limits, Token};
 use weft_config::ApiCallers;
 
 use super::backend::CountingBackend;
@@ -114,7 +112,7 @@ async fn exchange(
     let (process, thread) = (std::process::id(), std::thread::current().id());
     let name = format!("\0weft-fuzz-{process}-{thread:?}");
     let listener = UnixListener::bind(&name)?;
-    let limits = api::Limits::default();
+    let limits = Limits::default();
     let (stats, pending) = Default::default();
     let options = ApiOptions { token, callers, limits, stats, pending };
     let mut response = Vec::new();
@@ -152,22 +150,29 @@ pub(super) fn server(bytes: &[u8]) {
         assert!(contains(token.reveal().as_bytes()), "a change must require the token");
     }
     // A request from a web page, which has an `Origin` header, must be rejected even with the
-    // token.
+    // token. So must a request for a foreign host.
     if lower.starts_with(b"get ") || lower.starts_with(b"post ") || lower.starts_with(b"delete ") {
-        let mut page = Vec::new();
-        let end = with_token.iter().position(|b| *b == b'\n').map_or(0, |at| at + 1);
-        page.extend(&with_token[..end]);
-        page.extend(b"Origin: http://127.0.0.1:6784\r\nConnection: close\r\n");
-        page.extend(&with_token[end..]);
-        let first = count_changes(&token, &page);
-        assert_eq!(first, 0, "a web page changed something");
+        let from_page = with_header(&with_token, "Origin: http://127.0.0.1:6784");
+        assert_rejected(&token, &from_page, "a request from a web page");
+        // Rename the input's own `Host` header, because a second one is rejected for any host.
+        let foreign =
+            with_header(&replace(&with_token, b"\nHost:", b"\nX-Host:"), "Host: evil.example");
+        assert_rejected(&token, &foreign, "a request for a foreign host");
     }
 }
 
-/// Returns the number of changes. The caller adds `Connection: close`, so only the first request in
-/// the input counts.
-fn count_changes(token: &Token, bytes: &[u8]) -> usize {
-    serve(ApiCallers::Token, token, bytes).1
+/// Inserts `header` after the request line. Also adds `Connection: close`, so that only the first
+/// request in the input counts.
+fn with_header(request: &[u8], header: &str) -> Vec<u8> {
+    let end = request.iter().position(|b| *b == b'\n').map_or(0, |at| at + 1);
+    [&request[..end], header.as_bytes(), b"\r\nConnection: close\r\n", &request[end..]].concat()
+}
+
+/// Asserts that the first request in `bytes` changes nothing and does not succeed.
+fn assert_rejected(token: &Token, bytes: &[u8], what: &str) {
+    let (response, changes) = serve(ApiCallers::Token, token, bytes);
+    assert_eq!(changes, 0, "{what} changed something");
+    assert_ne!(response.get(9), Some(&b'2'), "{what} succeeded");
 }
 
 fn replace(bytes: &[u8], what: &[u8], by: &[u8]) -> Vec<u8> {

@@ -1,6 +1,8 @@
 //! Fuzzes the inputs of network policy: objects from the API server, and the kernel's messages
 //! about packets, connections and sets.
 
+use std::net::SocketAddr;
+
 use serde_json::Value;
 use weft_netlink::conntrack::Entry;
 use weft_policy::connection::Connection;
@@ -25,9 +27,12 @@ pub(super) fn logged_packet(bytes: &[u8]) {
 
 /// Fuzzes a conntrack entry.
 pub(super) fn connection(bytes: &[u8]) {
-    if let Some(entry) = Entry::parse(bytes).as_ref().map(Connection::from) {
-        assert!(entry.flow.protocol.is_some() || !format!("{entry:?}").is_empty());
-    }
+    let Some(entry) = Entry::parse(bytes) else { return };
+    let connection = Connection::from(&entry);
+    assert_eq!(connection.flow.protocol.is_some(), matches!(entry.reply.protocol, 6 | 17 | 132));
+    assert_eq!(connection.from, entry.original.source.ip());
+    let server = SocketAddr::new(connection.to, connection.flow.port);
+    assert_eq!(server, entry.reply.source, "policy applies to the destination after DNAT");
 }
 
 /// Fuzzes the sets and elements of weft's own table.
