@@ -249,13 +249,13 @@ fn clean_node_object(config: &Config) -> Result<Option<String>, String> {
 
 #[cfg(test)]
 mod tests {
+    use weft_config::{Config, Flags, MapEnv};
     use weft_proto::attachment::{Alias, AttachmentKey};
     use weft_proto::names::LEASES_FILE;
-
-    use super::{OriginalSysctls, cleanup, restore_sysctls, stranded_pods_message};
-    use weft_config::{Config, Flags, MapEnv};
     use weft_testkit::Ns;
     use weft_testkit::TempDir;
+
+    use super::{OriginalSysctls, cleanup, restore_sysctls, stranded_pods_message};
 
     #[test]
     fn pods_without_a_network_are_listed() {

@@ -22,8 +22,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 
 /// Periodically logs condition changes and persists the conditions' start times for the next agent
-/// run. Skips those from the daemon's own loops, which [`StatusReporter::condition`] has already logged. Never
-/// returns.
+/// run. Skips the conditions that tasks raise, which [`weft_health::Conditions::set`] has already
+/// logged. Never returns.
 pub(crate) async fn run(reporter: Arc<StatusReporter>) {
     let mut log = ConditionLog::default();
     loop {

@@ -10,6 +10,7 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{BackendError, LedgerClient};
 use weft_cluster::ledger_client::propose_for_operator;
 use weft_config::Config;
+use weft_controller::KubeContext;
 use weft_host::machine;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
@@ -17,9 +18,7 @@ use weft_overlay::monitor::OverlayMonitor;
 use weft_pods::foreign_addresses::{self, UsedNetworks};
 use weft_proto::ledger::{Op, Outcome};
 
-use weft_controller::KubeContext;
-
-/// Adds ranges to the pod network.
+/// Adds ranges to the pod CIDR.
 pub(crate) struct RangeGrower {
     pub(crate) config: Arc<Config>,
     pub(crate) mesh: MeshHandle,
@@ -72,7 +71,6 @@ impl RangeGrower {
         }
         // Nodes that went down before this agent started are only known from the peer address
         // cache.
-
         used.extend(self.monitor.peer_addresses().into_iter().map(|(node, address)| {
             let name = ledger.name_of(node);
             (IpNet::from(address), format!("node {name}"))

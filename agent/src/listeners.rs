@@ -71,10 +71,11 @@ fn is_held_by_other_user(address: SocketAddr, error: &anyhow::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_config::{Config, Flags, MapEnv};
     use weft_testkit::TempDir;
     use weft_testkit::listen_as_user;
+
+    use super::*;
 
     #[tokio::test]
     async fn an_unprivileged_port_owner_does_not_block_startup() {

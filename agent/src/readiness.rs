@@ -27,42 +27,44 @@ pub(crate) struct ReadinessSources {
     pub(crate) conditions: Arc<Conditions>,
 }
 
-/// Computes this node's readiness. An exhausted range does not make the node unready: kubelet
-/// would not act on the running pods either.
-pub(crate) fn check(sources: &ReadinessSources) -> Readiness {
-    let stats = sources.ipam.stats();
-    let has_address = !sources.ipam.own_addresses().is_empty();
-    let data = sources.dataplane.status();
-    let (mut blockers, mut pending) = (Vec::new(), Vec::new());
-    match sources.ipam.gate() {
-        AllocationGate::Closed(why) => blockers.push(why),
-        AllocationGate::Verifying => pending.push(VERIFYING_MESSAGE.to_owned()),
-        AllocationGate::Open if !has_address => {
-            // A member without its own overlay address has joined; it is short of addresses.
-            let joined = sources.consensus.ledger().member(sources.me).is_some();
-            let shortage = stats.exhausted.clone().or_else(|| stats.blocked.clone());
-            pending.push(shortage.filter(|_| joined).unwrap_or_else(|| {
-                why_not_joined(&sources.mesh.rejections(), sources.consensus.status().waiting)
-            }));
+impl ReadinessSources {
+    /// Computes this node's readiness. An exhausted range does not make the node unready: kubelet
+    /// would not act on the running pods either.
+    pub(crate) fn check(&self) -> Readiness {
+        let stats = self.ipam.stats();
+        let has_address = !self.ipam.own_addresses().is_empty();
+        let data = self.dataplane.status();
+        let (mut blockers, mut pending) = (Vec::new(), Vec::new());
+        match self.ipam.gate() {
+            AllocationGate::Closed(why) => blockers.push(why),
+            AllocationGate::Verifying => pending.push(VERIFYING_MESSAGE.to_owned()),
+            AllocationGate::Open if !has_address => {
+                // A member without its own overlay address has joined; it is short of addresses.
+                let joined = self.consensus.ledger().member(self.me).is_some();
+                let shortage = stats.exhausted.clone().or_else(|| stats.blocked.clone());
+                pending.push(shortage.filter(|_| joined).unwrap_or_else(|| {
+                    why_not_joined(&self.mesh.rejections(), self.consensus.status().waiting)
+                }));
+            }
+            AllocationGate::Open => {}
         }
-        AllocationGate::Open => {}
+        if !data.in_sync {
+            let why = data.errors.first().cloned();
+            pending.push(why.unwrap_or_else(|| "the data plane is not set up yet".to_owned()));
+        }
+        let report = self.encryption.report();
+        let cut_off = report.and_then(|report| encryption_blocker(self.config.encryption, &report));
+        let connectivity = has_address && data.in_sync && cut_off.is_none();
+        if let Some((why, transient)) = cut_off {
+            (if transient { &mut pending } else { &mut blockers }).push(why);
+        }
+        blockers.extend(self.conditions.cluster_mismatch());
+        blockers.extend(self.conditions.broken_message(Reason::RunDirRemoved));
+        if stats.write_error.is_none() {
+            pending.extend(self.conditions.broken_message(Reason::RunDirUnwritable));
+        }
+        readiness(connectivity, blockers, pending, &stats)
     }
-    if !data.in_sync {
-        let why = data.errors.first().cloned();
-        pending.push(why.unwrap_or_else(|| "the data plane is not set up yet".to_owned()));
-    }
-    let report = sources.encryption.report();
-    let cut_off = report.and_then(|report| encryption_blocker(sources.config.encryption, &report));
-    let connectivity = has_address && data.in_sync && cut_off.is_none();
-    if let Some((why, transient)) = cut_off {
-        (if transient { &mut pending } else { &mut blockers }).push(why);
-    }
-    blockers.extend(sources.conditions.cluster_mismatch());
-    blockers.extend(sources.conditions.broken_message(Reason::RunDirRemoved));
-    if stats.write_error.is_none() {
-        pending.extend(sources.conditions.broken_message(Reason::RunDirUnwritable));
-    }
-    readiness(connectivity, blockers, pending, &stats)
 }
 
 /// Returns why this node has no WireGuard key although encryption is required, and whether the
@@ -95,11 +97,12 @@ fn readiness(
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, Instant};
+
+    use weft_cluster::leases::Leaving;
+    use weft_dataplane::desired::condition;
     use weft_mesh::PeerRejection;
 
     use super::*;
-    use weft_cluster::leases::Leaving;
-    use weft_dataplane::desired::condition;
 
     #[test]
     fn a_full_disk_is_transient_and_a_blocker_is_not() {

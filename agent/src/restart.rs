@@ -44,51 +44,52 @@ pub(crate) struct RestartWatcher {
     pub(crate) restart: RestartRequests,
 }
 
-/// Completes when a restart would fix a problem, or has been requested.
-pub(crate) async fn wait_until_needed(watcher: &Arc<RestartWatcher>) {
-    // Run the checks in a spawned task: the caller runs on its own thread, which every check would
-    // wake.
-    let (mut checks, shared) = (JoinSet::new(), Arc::clone(watcher));
-    spawn_in(&mut checks, async move {
+impl RestartWatcher {
+    /// Completes when a restart would fix a problem, or has been requested.
+    pub(crate) async fn wait_until_needed(self: &Arc<Self>) {
+        // Run the checks in a spawned task: the caller runs on its own thread, which every check
+        // would wake.
+        let (mut checks, shared) = (JoinSet::new(), Arc::clone(self));
+        spawn_in(&mut checks, async move {
+            tokio::select! {
+                () = shared.wait_for_store_repair() => {}
+                () = shared.wait_for_new_kubeconfig() => {}
+            }
+        });
         tokio::select! {
-            () = wait_for_store_repair(&shared) => {}
-            () = wait_for_new_kubeconfig(&shared) => {}
-        }
-    });
-    tokio::select! {
-        _ = checks.join_next() => {}
-        () = watcher.restart.wait(watcher.started) => {}
-    }
-}
-
-/// Completes when `KUBECONFIG` has changed while the API server rejects the agent's credentials or
-/// is unreachable. The file is read only at startup, but kubeadm and k3s renew its certificates in
-/// place, so it may contain newer certificates or a different address.
-async fn wait_for_new_kubeconfig(watcher: &RestartWatcher) {
-    let Some(kube) = &watcher.kube else { return std::future::pending().await };
-    loop {
-        tokio::time::sleep(KUBECONFIG_CHECK_INTERVAL).await;
-        let is_down = kube.outage_duration().is_some_and(|time| time >= API_OUTAGE_THRESHOLD);
-        if !is_down && kube.authentication_error().is_none() {
-            continue;
-        }
-        let kube = kube.clone();
-        if matches!(machine::blocking(move || kube.has_kubeconfig_changed()).await, Ok(true)) {
-            tracing::info!("restarting the agent: KUBECONFIG has been renewed");
-            return;
+            _ = checks.join_next() => {}
+            () = self.restart.wait(self.started) => {}
         }
     }
-}
 
-/// Completes when the consensus store has failed and `STATE_DIR` is writable again.
-async fn wait_for_store_repair(watcher: &RestartWatcher) {
-    let mut reported = false;
-    loop {
-        aligned_timer::wait(STORE_CHECK_INTERVAL).await;
-        let Some(why) = watcher.consensus.fatal_error() else { continue };
-        if !reported {
-            reported = true;
-            watcher.conditions.set(
+    /// Completes when `KUBECONFIG` has changed while the API server rejects the agent's credentials
+    /// or is unreachable. The file is read only at startup, but kubeadm and k3s renew its
+    /// certificates in place, so it may contain newer certificates or a different address.
+    async fn wait_for_new_kubeconfig(&self) {
+        let Some(kube) = &self.kube else { return std::future::pending().await };
+        loop {
+            tokio::time::sleep(KUBECONFIG_CHECK_INTERVAL).await;
+            let is_down = kube.outage_duration().is_some_and(|time| time >= API_OUTAGE_THRESHOLD);
+            if !is_down && kube.authentication_error().is_none() {
+                continue;
+            }
+            let kube = kube.clone();
+            if matches!(machine::blocking(move || kube.has_kubeconfig_changed()).await, Ok(true)) {
+                tracing::info!("restarting the agent: KUBECONFIG has been renewed");
+                return;
+            }
+        }
+    }
+
+    /// Completes when the consensus store has failed and `STATE_DIR` is writable again.
+    async fn wait_for_store_repair(&self) {
+        let mut reported = false;
+        loop {
+            aligned_timer::wait(STORE_CHECK_INTERVAL).await;
+            let Some(why) = self.consensus.fatal_error() else { continue };
+            if !reported {
+                reported = true;
+                self.conditions.set(
                 Reason::StoreFailed,
                 Some(Condition::new(
                     Health::Degraded,
@@ -99,12 +100,13 @@ async fn wait_for_store_repair(watcher: &RestartWatcher) {
                      restart it before that",
                 )),
             );
-        }
-        let file = watcher.config.state_dir.join(".room");
-        let writable = machine::blocking(move || test_write(&file)).await;
-        if watcher.started.elapsed() >= MIN_RUN_DURATION && matches!(writable, Ok(Ok(()))) {
-            tracing::warn!("STATE_DIR is writable again: restarting the agent");
-            return;
+            }
+            let file = self.config.state_dir.join(".room");
+            let writable = machine::blocking(move || test_write(&file)).await;
+            if self.started.elapsed() >= MIN_RUN_DURATION && matches!(writable, Ok(Ok(()))) {
+                tracing::warn!("STATE_DIR is writable again: restarting the agent");
+                return;
+            }
         }
     }
 }

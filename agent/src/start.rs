@@ -9,12 +9,13 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use weft_cluster::state_dir;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::geteuid;
+use weft_api::Token;
 use weft_cluster::identity::{node_key, session};
+use weft_cluster::state_dir;
 use weft_config::Config;
 use weft_controller::{BootParams, PendingBoot};
 use weft_dataplane::Dataplane;
@@ -135,7 +136,7 @@ async fn serve(mut config: Config) -> Result<StopReason> {
     }
 
     // Create the token before anything listens, because plugins read it and then connect.
-    let token = weft_api::Token::load_or_create(&config.run_dir)?;
+    let token = Token::load_or_create(&config.run_dir)?;
     let local = Listeners::open(&config).await?;
     let identity = node_key::load_identity(&config.state_dir)?;
     // While the startup waits, a signal stops the agent, and a change of the discovered pod CIDR
@@ -234,7 +235,7 @@ async fn serve(mut config: Config) -> Result<StopReason> {
 
     let ended = tokio::select! {
         () = stop.wait() => Ok(StopReason::Signal),
-        () = restart::wait_until_needed(&running.restart_watcher) => Ok(StopReason::Restart),
+        () = running.restart_watcher.wait_until_needed() => Ok(StopReason::Restart),
         // These tasks run forever. Without one of them, the node would look alive but not work.
         Some(ended) = running.tasks.join_next() => Err(ended),
     };
@@ -256,7 +257,7 @@ async fn boot_from_kubernetes(
     me: NodeId,
     kube: Kube,
     local: &Listeners,
-    token: &weft_api::Token,
+    token: &Token,
     stop: impl Future<Output = ()>,
 ) -> Result<Option<BootParams>> {
     let pending = match PendingBoot::begin(config, me, kube.clone(), HOST_CHECKS).await? {
@@ -321,9 +322,10 @@ impl Signals {
 mod tests {
     use std::fs;
 
-    use super::*;
     use weft_config::{Flags, MapEnv};
     use weft_testkit::TempDir;
+
+    use super::*;
 
     #[test]
     fn file_limit_is_raised_to_the_hard_limit() {

@@ -11,11 +11,11 @@ use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use weft_api::Token;
 use weft_api::backend::{
     AddressBackend, AttachmentBackend, Backends, ClusterBackend, DiagnosticsBackend,
     MigrationBackend, StatusBackend,
 };
+use weft_api::{ApiOptions, Limits, Token};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::BackendError;
 use weft_config::Config;
@@ -45,7 +45,7 @@ use weft_takeover::coordination;
 use crate::listeners::Listeners;
 use crate::status::explain_unready;
 
-/// The API backend that stands in for the daemon until it is up.
+/// The API backend that stands in for the features until the agent is up.
 pub(crate) struct StartingBackend {
     id: NodeId,
     config: Config,
@@ -72,10 +72,10 @@ impl StartingServer {
     /// is not up.
     pub(crate) fn open(backend: StartingBackend, local: &Listeners, token: &Token) -> Result<Self> {
         let (port, socket) = local.duplicate()?;
-        let options = weft_api::ApiOptions {
+        let options = ApiOptions {
             token: token.clone(),
             callers: backend.config.api_callers,
-            limits: weft_api::Limits::default(),
+            limits: Limits::default(),
             stats: Arc::default(),
             pending: Arc::default(),
         };
@@ -338,10 +338,11 @@ impl MigrationBackend for StartingBackend {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_config::{Flags, MapEnv};
     use weft_testkit::TempDir;
     use weft_testkit::write_plain_kubeconfig;
+
+    use super::*;
 
     #[tokio::test]
     async fn a_starting_agent_without_problems_is_not_reported_as_healthy() {

@@ -1,4 +1,4 @@
-//! Builds the daemon's response for `agent status`: the state of all components, and the conditions
+//! Builds the response for `agent status`: the state of all components, and the conditions
 //! that follow from it.
 
 use std::net::IpAddr;
@@ -10,6 +10,7 @@ use weft_api::backend::StatusBackend;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, LeaseStats};
 use weft_config::Config;
+use weft_controller::KubeContext;
 use weft_dataplane::DataplaneHandle;
 use weft_health::restart::RestartRequests;
 use weft_health::tracker::ConditionTracker;
@@ -38,9 +39,7 @@ use weft_proto::api::{
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
 
-use crate::readiness::{self, ReadinessSources};
-
-use weft_controller::KubeContext;
+use crate::readiness::ReadinessSources;
 
 /// Assembles this node's status from the reports of all components.
 pub(crate) struct StatusReporter {
@@ -66,52 +65,19 @@ pub(crate) struct StatusReporter {
     pub(crate) stalled_since: Mutex<Option<Instant>>,
 }
 
-impl StatusBackend for StatusReporter {
-    fn status(&self) -> Status {
-        self.build_status()
-    }
-
-    fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {
-        Box::pin(cluster_status(self))
-    }
-
-    fn readiness(&self) -> Readiness {
-        readiness::check(&self.readiness)
-    }
-
-    fn config(&self) -> serde_json::Value {
-        let key = self.mesh.key();
-        self.config.report(key.and_then(|key| self.tracker.fingerprint(&key)))
-    }
-}
-
-impl MeshAgent for StatusReporter {
-    fn settings(&self) -> &Config {
-        &self.config
-    }
-
-    fn mesh(&self) -> Option<&MeshHandle> {
-        Some(&self.mesh)
-    }
-
-    fn ledger(&self) -> Arc<Ledger> {
-        self.consensus.ledger()
-    }
-
-    fn kube(&self) -> Option<&Kube> {
-        self.kubernetes.as_ref().map(|context| &context.kube)
-    }
-
-    fn request_restart(&self, why: String) {
-        self.restart.request(why);
-    }
-
-    fn tunnel_verified(&self, peer: NodeId) -> bool {
-        self.probes.verify_tunnel(peer)
-    }
-}
-
 impl StatusReporter {
+    /// Records when consensus stalled. Runs forever.
+    pub(crate) async fn watch_quorum(self: Arc<Self>) {
+        loop {
+            let is_stalled = self.consensus.status().waiting.is_some();
+            {
+                let mut stalled_since = lock(&self.stalled_since);
+                *stalled_since = is_stalled.then(|| stalled_since.unwrap_or_else(Instant::now));
+            }
+            aligned_timer::wait(Duration::from_secs(2)).await;
+        }
+    }
+
     fn build_status(&self) -> Status {
         let view = self.mesh.view();
         let ledger = self.consensus.ledger();
@@ -123,7 +89,6 @@ impl StatusReporter {
             }
         }
         let overlay = self.monitor.overlay_status(&mut mesh.members);
-
         let encryption = self.monitor.encryption_status(&mut mesh.members);
         let consensus = self.consensus.status();
         let stats = self.ipam.stats();
@@ -247,15 +212,48 @@ impl StatusReporter {
     }
 }
 
-/// Records when consensus stalled. Runs forever.
-pub(crate) async fn watch_quorum(reporter: Arc<StatusReporter>) {
-    loop {
-        let is_stalled = reporter.consensus.status().waiting.is_some();
-        {
-            let mut stalled_since = lock(&reporter.stalled_since);
-            *stalled_since = is_stalled.then(|| stalled_since.unwrap_or_else(Instant::now));
-        }
-        aligned_timer::wait(Duration::from_secs(2)).await;
+impl StatusBackend for StatusReporter {
+    fn status(&self) -> Status {
+        self.build_status()
+    }
+
+    fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {
+        Box::pin(cluster_status(self))
+    }
+
+    fn readiness(&self) -> Readiness {
+        self.readiness.check()
+    }
+
+    fn config(&self) -> serde_json::Value {
+        let key = self.mesh.key();
+        self.config.report(key.and_then(|key| self.tracker.fingerprint(&key)))
+    }
+}
+
+impl MeshAgent for StatusReporter {
+    fn settings(&self) -> &Config {
+        &self.config
+    }
+
+    fn mesh(&self) -> Option<&MeshHandle> {
+        Some(&self.mesh)
+    }
+
+    fn ledger(&self) -> Arc<Ledger> {
+        self.consensus.ledger()
+    }
+
+    fn kube(&self) -> Option<&Kube> {
+        self.kubernetes.as_ref().map(|context| &context.kube)
+    }
+
+    fn request_restart(&self, why: String) {
+        self.restart.request(why);
+    }
+
+    fn tunnel_verified(&self, peer: NodeId) -> bool {
+        self.probes.verify_tunnel(peer)
     }
 }
 

@@ -15,6 +15,7 @@ use weft_cluster::leases::{LedgerClient, Supplier};
 use weft_cluster::ledger_client::ConsensusLedgerClient;
 use weft_config::Config;
 use weft_controller::Controller;
+use weft_controller::KubeContext;
 use weft_dataplane::DataplaneHandle;
 use weft_diagnose::ui::{WebUi, WebUiInputs};
 use weft_diagnose::{Diagnostics, Sessions};
@@ -31,7 +32,7 @@ use weft_overlay::wireguard::Encryption;
 use weft_overlay::{Overlay, OverlayInputs, cluster_key, duplicate_identity, publish_record};
 use weft_pods::installer::{self, BeforeInstall};
 use weft_pods::policy_feed::NetworkPolicy;
-use weft_pods::{Pods, PodsInputs, remote_pod_lookup, sweep};
+use weft_pods::{Pods, PodsInputs, remote_pod_lookup};
 use weft_policy::engine::EngineHandle;
 use weft_policy::feed::Feed;
 use weft_proto::api::Reason;
@@ -43,13 +44,11 @@ use crate::cluster_admin::ClusterAdmin;
 use crate::components::{desired_addresses, identity_guard, open_leases, serve_peer_queries};
 use crate::condition_log;
 use crate::grow::RangeGrower;
-use crate::http::{self, HttpServers};
+use crate::http::HttpServers;
 use crate::listeners::Listeners;
 use crate::readiness::ReadinessSources;
 use crate::restart::RestartWatcher;
-use crate::status::{self, StatusReporter};
-
-use weft_controller::KubeContext;
+use crate::status::StatusReporter;
 
 /// The running components that the features are built on.
 pub(crate) struct Components {
@@ -183,7 +182,7 @@ pub(crate) async fn wire(
     });
     let status: Arc<dyn StatusBackend> = reporter.clone();
     serve_peer_queries(&mesh, Arc::downgrade(&reporter) as Weak<dyn MeshAgent>);
-    tasks.add(status::watch_quorum(reporter.clone()));
+    tasks.add(reporter.clone().watch_quorum());
     tasks.add(condition_log::run(reporter.clone()));
 
     let guard =
@@ -206,12 +205,12 @@ pub(crate) async fn wire(
             claims: pods.claims.clone(),
             publisher: pods.publisher.clone(),
         });
-        weft_takeover::adopt_at_startup(&migration, record.clone()).await?;
-        tasks.add(weft_takeover::run_migration(migration, record));
+        migration.adopt_at_startup(record.clone()).await?;
+        tasks.add(migration.run(record));
     } else {
         tasks.add(Supplier::new(ipam.clone(), ledger_client.clone(), net.clone()).run());
     }
-    sweep::recover(&pods.sweeper, &journal_contents).await?;
+    pods.sweeper.recover(&journal_contents).await?;
     // Do this before the first ADD, so that new pods can be distinguished from those of the
     // previous run.
     pods.publisher.publish_policy();
@@ -277,7 +276,7 @@ pub(crate) async fn wire(
         policy,
         probes: overlay.probes,
     }));
-    tasks.add(weft_diagnose::ui::run(web_ui.clone()));
+    tasks.add(web_ui.clone().run());
 
     let mtu = move || dataplane.mtu();
     tasks.add(publish_record::run(ipam, consensus.clone(), net, mtu));
@@ -315,7 +314,7 @@ pub(crate) async fn wire(
         backends,
         previous_cni,
     };
-    http::serve(&mut tasks, &Arc::new(servers), listeners.into_tokio()?, token);
+    Arc::new(servers).serve(&mut tasks, listeners.into_tokio()?, token);
 
     let restart_watcher =
         Arc::new(RestartWatcher { config, started, consensus, kube, conditions, restart });

@@ -12,6 +12,7 @@ pub use leases::LeaseTable;
 pub use ledger::Ledger;
 pub use net::{block_prefix_len, is_reserved, usable_count, usable_count_in};
 
+/// Returns the number of address bits that follow the prefix.
 pub fn host_bits(prefix: &ipnet::IpNet) -> u32 {
     u32::from(prefix.max_prefix_len() - prefix.prefix_len())
 }

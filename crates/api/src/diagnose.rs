@@ -4,8 +4,7 @@
 use axum::extract::{Request, State};
 
 use crate::response::HandlerResult;
-use crate::state::ApiState;
-use crate::v1::{json_result, read_json};
+use crate::v1::{ApiState, json_result, read_json};
 
 pub(crate) async fn relay(State(api): ApiState, request: Request) -> HandlerResult {
     let order = read_json(&api, request, api.limits.max_list_body).await?;

@@ -13,7 +13,7 @@ use axum::response::Response;
 use weft_config::ApiCallers;
 use weft_proto::api::TOKEN_HEADER;
 
-use crate::response::error_for_path;
+use crate::response::{error_for_path, method_not_allowed};
 use crate::state::Api;
 use crate::stats::{ApiStats, method_label, route_label};
 use crate::token::Token;
@@ -48,7 +48,7 @@ pub(crate) async fn guard(State(api): State<Arc<Api>>, request: Request, next: N
         }
         // Weave Net treats HEAD like any other unsupported method, but axum would run the GET
         // handler.
-        Ok(()) if method == Method::HEAD => crate::request::method_not_allowed(&path),
+        Ok(()) if method == Method::HEAD => method_not_allowed(&path),
         Ok(()) => match tokio::time::timeout(api.limits.request_timeout, next.run(request)).await {
             Ok(response) => response,
             Err(_) => error_for_path(

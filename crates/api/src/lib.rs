@@ -6,13 +6,14 @@
 pub mod backend;
 mod diagnose;
 mod guard;
+mod limits;
 pub mod messages;
 pub mod page;
 mod pending_claims;
 mod policy;
 mod port_owner;
 mod probes;
-mod request;
+mod query;
 mod response;
 mod routes;
 mod server;
@@ -24,64 +25,16 @@ pub mod ui;
 mod v1;
 mod weave;
 
-use std::time::Duration;
-
+pub use limits::Limits;
 pub use pending_claims::PendingClaims;
-pub use port_owner::find_running_agent;
-pub use port_owner::is_owned_by_root;
-pub use port_owner::untrusted_peer_uid;
-pub use server::serve_ui_proxy;
-pub use server::{ApiOptions, serve, serve_read_only};
+pub use port_owner::{find_running_agent, is_owned_by_root, untrusted_peer_uid};
+pub use server::{ApiOptions, serve, serve_read_only, serve_ui_proxy};
 pub use socket::{SocketError, bind_socket};
 pub use stats::ApiStats;
-pub use token::Token;
-pub use token::constant_time_eq;
+pub use token::{Token, constant_time_eq};
 pub use v1::RECOVER_CONFIRM_PARAM;
 
-/// Limits on the resources that clients can consume.
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// Timeout for reading the request headers, counted from their first byte or from the start of
-    /// the connection.
-    pub header_timeout: Duration,
-    /// Timeout for reading the request body.
-    pub body_timeout: Duration,
-    /// Maximum size of a request body, in bytes.
-    pub max_body: usize,
-    /// Maximum size of a request body that contains a list, in bytes. Each attachment in a GC
-    /// request takes about 100 bytes, and each host port about 60.
-    pub max_list_body: usize,
-    /// Maximum number of concurrent connections to a TCP port. Further connections are closed
-    /// immediately.
-    pub max_connections: usize,
-    /// Maximum number of concurrent connections to the Unix socket, which only root can reach. Many
-    /// plugin processes may be waiting there, and a plugin whose connection is closed assumes that
-    /// the agent is restarting.
-    pub max_socket_connections: usize,
-    /// Overall timeout for any request.
-    pub request_timeout: Duration,
-    /// Maximum lifetime of a connection.
-    pub max_connection_age: Duration,
-    /// Time that in-flight requests get to finish when the agent stops.
-    pub shutdown_grace: Duration,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            header_timeout: Duration::from_secs(5),
-            body_timeout: Duration::from_secs(5),
-            max_body: 64 * 1024,
-            max_list_body: 2 << 20,
-            max_connections: 256,
-            max_socket_connections: 4096,
-            request_timeout: Duration::from_secs(70),
-            max_connection_age: Duration::from_secs(600),
-            shutdown_grace: Duration::from_secs(2),
-        }
-    }
-}
-
+// `tests/fake.rs` is also compiled into the tests of `weft-cli`, so it imports this crate by name.
 #[cfg(test)]
 extern crate self as weft_api;
 #[cfg(test)]

@@ -11,10 +11,9 @@ use weft_policy::NO_POLICY;
 use weft_policy::explain::{Endpoint, ExplainQuery, Explanation, PortSpec};
 use weft_policy::state::Protocol;
 
-use crate::request::query_param;
+use crate::query::query_param;
 use crate::response::{json, v1_error, with_timeout};
-use crate::state::ApiState;
-use crate::v1::{bad_request, json_result};
+use crate::v1::{ApiState, bad_request, json_result};
 
 /// Timeout for explaining a connection's policy verdict. It is generous, because the policy engine
 /// may be busy applying a large change.
@@ -67,8 +66,9 @@ fn parse_query(raw: Option<&str>) -> Result<ExplainQuery, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_policy::objects::PodRef;
+
+    use super::*;
 
     #[test]
     fn queries_are_parsed_and_errors_name_the_parameter() {

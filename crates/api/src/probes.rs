@@ -11,8 +11,8 @@ use weft_proto::api::reason::Property;
 use weft_proto::api::{Condition, Health};
 use weft_status::{flows, metrics, report, weave};
 
-use crate::request::{not_found, query_param};
-use crate::response::{json, metrics as metrics_response, ok, plain_error, unavailable};
+use crate::query::query_param;
+use crate::response::{json, metrics as metrics_response, not_found, ok, plain_error, unavailable};
 use crate::state::Api;
 
 /// Timeout for collecting the flow metrics of a scrape. It is shorter than Prometheus's scrape

@@ -127,3 +127,17 @@ pub(crate) async fn with_timeout<T>(
         )))
     })
 }
+
+/// Returns a 404 response with the text of Go's HTTP server, which Weave Net clients may match.
+pub(crate) fn not_found(path: &str) -> Response {
+    error_for_path(path, StatusCode::NOT_FOUND, "not_found", "404 page not found")
+}
+
+/// Returns a 405 response.
+pub(crate) fn method_not_allowed(path: &str) -> Response {
+    if path.starts_with("/v1/") {
+        let code = StatusCode::METHOD_NOT_ALLOWED;
+        return error_for_path(path, code, "bad_request", "method not allowed for this route");
+    }
+    text(StatusCode::METHOD_NOT_ALLOWED, "")
+}

@@ -1,50 +1,17 @@
-//! The routing table of each listener, and helpers for parsing requests.
+//! The routing table of each listener.
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::middleware::{self, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{delete, get, post, put};
 
 use crate::guard::guard;
-use crate::request::{method_not_allowed, not_found};
+use crate::response::{method_not_allowed, not_found};
 use crate::state::Api;
-use crate::{policy, probes, v1, weave};
-
-fn read_only_routes() -> Router<Arc<Api>> {
-    Router::new()
-        .route("/status", get(probes::status))
-        .route("/status/{part}", get(probes::status_part))
-        .route("/report", get(probes::full_report))
-        .route("/metrics", get(probes::prometheus))
-        .route("/healthz", get(probes::healthz))
-        .route("/readyz", get(probes::readyz))
-        .merge(super::ui::routes())
-}
-
-fn finalize_router(router: Router<Arc<Api>>, api: Arc<Api>) -> Router {
-    router
-        .fallback(|uri: Uri| async move { not_found(uri.path()) })
-        .method_not_allowed_fallback(|uri: Uri| async move { method_not_allowed(uri.path()) })
-        // A handler that panics fails only its own connection, not the whole agent: see
-        // `weft_host::panics`.
-        .layer(from_fn_with_state(Arc::clone(&api), guard))
-        .layer(middleware::map_response(close_if_body_unread))
-        .with_state(api)
-}
-
-/// Closes the connection if the request body was not read completely, because the connection cannot
-/// be reused then.
-async fn close_if_body_unread(mut response: Response) -> Response {
-    let code = response.status();
-    if code == StatusCode::PAYLOAD_TOO_LARGE || code == StatusCode::REQUEST_TIMEOUT {
-        let close = axum::http::HeaderValue::from_static("close");
-        response.headers_mut().insert(axum::http::header::CONNECTION, close);
-    }
-    response
-}
+use crate::{diagnose, policy, probes, ui, v1, weave};
 
 /// Returns the router for the read-only status listener.
 pub(crate) fn read_only(api: Arc<Api>) -> Router {
@@ -86,7 +53,59 @@ pub(crate) fn all(api: Arc<Api>) -> Router {
         .route("/v1/policy/explain", get(policy::explain))
         .route("/v1/peers/{name}", delete(v1::remove_peer))
         .route("/v1/ranges", post(v1::grow))
-        .route("/v1/diagnose", post(super::diagnose::relay))
+        .route("/v1/diagnose", post(diagnose::relay))
         .route("/v1/recover", post(v1::recover));
     finalize_router(router, api)
+}
+
+fn read_only_routes() -> Router<Arc<Api>> {
+    Router::new()
+        .route("/status", get(probes::status))
+        .route("/status/{part}", get(probes::status_part))
+        .route("/report", get(probes::full_report))
+        .route("/metrics", get(probes::prometheus))
+        .route("/healthz", get(probes::healthz))
+        .route("/readyz", get(probes::readyz))
+        .merge(ui::routes())
+}
+
+fn finalize_router(router: Router<Arc<Api>>, api: Arc<Api>) -> Router {
+    router
+        .fallback(|uri: Uri| async move { not_found(uri.path()) })
+        .method_not_allowed_fallback(|uri: Uri| async move { method_not_allowed(uri.path()) })
+        // A handler that panics fails only its own connection, not the whole agent: see
+        // `weft_host::panics`.
+        .layer(from_fn_with_state(Arc::clone(&api), guard))
+        .layer(middleware::map_response(close_if_body_unread))
+        .with_state(api)
+}
+
+/// Closes the connection if the request body was not read completely, because the connection cannot
+/// be reused then.
+async fn close_if_body_unread(mut response: Response) -> Response {
+    let code = response.status();
+    if code == StatusCode::PAYLOAD_TOO_LARGE || code == StatusCode::REQUEST_TIMEOUT {
+        let close = HeaderValue::from_static("close");
+        response.headers_mut().insert(header::CONNECTION, close);
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stats::route_label;
+
+    #[test]
+    fn every_route_has_a_metrics_label() {
+        // A `Router` cannot list its routes, so read them from this file.
+        let calls = include_str!("routes.rs").split(".route(").skip(1);
+        let paths = calls.filter_map(|call| call.trim_start().strip_prefix("\"/"));
+        let paths: Vec<_> =
+            paths.map(|rest| format!("/{}", rest.split('"').next().unwrap())).collect();
+        assert!(paths.len() > 30, "{paths:?}");
+        for path in paths.iter().map(String::as_str).chain(ui::PATHS) {
+            assert_ne!(route_label(path), "other", "{path} is missing from `route_label`");
+        }
+    }
 }

@@ -50,9 +50,9 @@ mod tests {
     use std::os::unix::fs::FileTypeExt;
 
     use tokio::net::UnixStream;
+    use weft_testkit::TempDir;
 
     use super::*;
-    use weft_testkit::TempDir;
 
     #[tokio::test]
     async fn socket_is_private_and_replaces_the_previous_one() {

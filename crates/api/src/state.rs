@@ -1,18 +1,23 @@
-//! The state that all request handlers share.
+//! The state that the handlers of one listener share.
 
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody, to_bytes};
-use axum::extract::State;
 use axum::http::StatusCode;
 use weft_cluster::leases::BackendError;
 use weft_config::ApiCallers;
 
-use crate::Limits;
 use crate::backend::Backends;
+use crate::limits::Limits;
 use crate::pending_claims::PendingClaims;
 use crate::stats::ApiStats;
 use crate::token::Token;
+
+/// Authorization settings of the local listener.
+pub(crate) struct LocalAuth {
+    pub(crate) token: Token,
+    pub(crate) callers: ApiCallers,
+}
 
 /// State that all handlers share.
 pub(crate) struct Api {
@@ -73,11 +78,3 @@ impl Api {
         }
     }
 }
-
-/// Authorization settings of the local listener.
-pub(crate) struct LocalAuth {
-    pub(crate) token: Token,
-    pub(crate) callers: ApiCallers,
-}
-
-pub(crate) type ApiState = State<Arc<Api>>;

@@ -255,8 +255,8 @@ async fn attachments() {
     let json: Value = serde_json::from_str(&reply.body).unwrap();
     assert_eq!((&json["container_id"], &json["addresses"][0]), (&"c1".into(), &"10.32.0.5".into()));
     assert_eq!(server.fake.calls(), ["attach c1/eth0 wait 20000"]);
-    let again = server.call("GET", "/v1/attachments/c1/eth0", "").await;
-    assert_eq!(again.code, 200);
+    let stored = server.call("GET", "/v1/attachments/c1/eth0", "").await;
+    assert_eq!(stored.code, 200);
     // A percent-encoded ID that contains a slash.
     let odd = server.call("GET", "/v1/attachments/a%2Fb%20c/eth0", "").await;
     assert_eq!((odd.code, odd.body.contains("a/b c/eth0")), (404, true), "{}", odd.body);

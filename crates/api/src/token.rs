@@ -100,8 +100,9 @@ fn effective_uid() -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_testkit::TempDir;
+
+    use super::*;
 
     #[test]
     fn token_is_created_reused_and_replaced_if_leaked() {

@@ -18,7 +18,7 @@ use crate::backend::Observer;
 use crate::guard::{check_host, has_token};
 use crate::messages::{Document, Scope, Selection};
 use crate::page;
-use crate::request::query_param;
+use crate::query::query_param;
 use crate::response::{error_for_path, ok, v1_error, with_timeout};
 use crate::state::Api;
 

@@ -1,5 +1,6 @@
 //! The JSON API under `/v1`, used by the CNI plugin and the `agent` command line.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, Request, State};
@@ -12,9 +13,9 @@ use weft_proto::api::{AttachRequest, GcRequest, TakeoverRequest};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::ADD_TIMEOUT;
 
-use crate::request::query_param;
+use crate::query::query_param;
 use crate::response::{HandlerResult, api_error, json, no_content, v1_error, with_timeout};
-use crate::state::{Api, ApiState};
+use crate::state::Api;
 
 /// Timeout for requests that involve other nodes or need consensus.
 const CLUSTER_OP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,6 +23,8 @@ const CLUSTER_OP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Query parameter with which the operator confirms that the unreachable voters are permanently
 /// lost.
 pub const RECOVER_CONFIRM_PARAM: &str = "yes-i-accept-the-loss";
+
+pub(crate) type ApiState = State<Arc<Api>>;
 
 /// Body of `POST /v1/ranges`.
 #[derive(Debug, Deserialize)]

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use serde_json::json;
 use weft_cluster::leases::BackendError;
 
-use crate::request::{form_values, parse_wait, query_param};
+use crate::query::{form_values, parse_wait, query_param};
 use crate::response::{
     HandlerResult, json as json_response, no_content, ok, plain_error, unavailable, with_timeout,
 };

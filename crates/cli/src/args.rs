@@ -8,7 +8,7 @@ use clap::{
 };
 use weft_config::{Flags, VARS};
 
-use crate::output::OutputArg;
+use crate::out::OutputArg;
 
 /// The environment variables that client commands need to find the running agent.
 const CLIENT_VARS: &[&str] = &["HTTP_ADDR", "RUN_DIR"];

@@ -203,8 +203,9 @@ pub(crate) fn url_encode(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_testkit::TempDir;
+
+    use super::*;
 
     #[test]
     fn names_are_encoded() {

@@ -8,7 +8,7 @@ use weft_status::flows::render;
 
 use crate::client::{Client, url_encode};
 use crate::out::Printer;
-use crate::output::{Output, OutputArg};
+use crate::out::{Output, OutputArg};
 
 #[derive(Debug, Args)]
 pub(crate) struct FlowsArgs {

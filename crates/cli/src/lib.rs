@@ -7,7 +7,6 @@ mod diagnose;
 mod explain;
 mod flows;
 mod out;
-mod output;
 mod recover;
 mod remote;
 mod running_config;
@@ -31,8 +30,7 @@ use weft_proto::settings::Takeover;
 
 use args::{Cli, Cmd, PolicyCmd};
 use client::Client;
-use out::{Printer, print_stderr};
-pub use output::Output;
+use out::{Output, Printer, print_stderr};
 
 /// Exit code for an invalid command line or configuration, as in `sysexits.h`.
 const EX_USAGE: u8 = 64;

@@ -1,6 +1,25 @@
-//! Output helpers that tolerate a closed pipe.
+//! The output format option, and output helpers that tolerate a closed pipe.
 
 use std::io::{self, IsTerminal, Write};
+
+use clap::{Args, ValueEnum};
+
+/// Output format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub(crate) enum Output {
+    /// Human-readable text
+    #[default]
+    Text,
+    /// JSON, for scripts
+    Json,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct OutputArg {
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    pub(crate) output: Output,
+}
 
 /// Writes to stdout. If the reader has closed the pipe (`agent status | head -1`), the remaining
 /// output is discarded without an error or a panic.

@@ -10,8 +10,8 @@ use weft_host::text::sanitize;
 use weft_proto::api::{Condition, Reason, Status, VoterStatus};
 
 use crate::client::Client;
+use crate::out::Output;
 use crate::out::Printer;
-use crate::output::Output;
 use crate::remote::print_result;
 
 /// Rebuilds the Raft quorum from this node if `yes` is set. Otherwise only describes what it would
@@ -143,9 +143,9 @@ fn describe_recovery(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use weft_proto::api::Health;
+    use weft_testkit::sample;
 
     use super::*;
-    use weft_testkit::sample;
 
     #[test]
     fn names_the_lost_voters_and_the_next_step() {

@@ -2,18 +2,18 @@
 
 use std::process::ExitCode;
 use std::time::Duration;
-use weft_status::cluster;
-use weft_status::columns::format_columns;
 
 use serde_json::{Value, json};
 use weft_host::text::sanitize;
 use weft_proto::api::{ClusterStatus, Health, LeaseInfo, Status};
+use weft_status::cluster;
+use weft_status::format_columns;
 use weft_status::{View, policy, screen, weave};
 
 use crate::args::StatusSection;
 use crate::client::{Client, ClientError, url_encode};
+use crate::out::Output;
 use crate::out::{Printer, print_stderr, use_color};
-use crate::output::Output;
 
 /// Interval between refreshes with `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -305,8 +305,9 @@ pub(crate) fn grow(client: &Client, range: &str, output: Output) -> anyhow::Resu
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_testkit::sample;
+
+    use super::*;
 
     #[test]
     fn exit_codes() {

@@ -17,8 +17,8 @@ use weft_proto::api::{NodeTakeover, Reason, Stage, TakeoverRequest};
 use weft_proto::settings::Takeover;
 
 use crate::client::{Client, ClientError, url_encode};
+use crate::out::Output;
 use crate::out::{Printer, print_stderr};
-use crate::output::Output;
 use progress::{Progress, check_old_agents, evaluate_step, plan_order};
 use screen::{describe_step, table, takeover_command};
 use ticker::Ticker;

@@ -16,7 +16,8 @@ use axum::routing::get;
 use clap::Args;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
-use weft_api::Limits;
+use weft_api::ui::{PATHS, add_security_headers, page_response};
+use weft_api::{Limits, constant_time_eq, serve_ui_proxy};
 use weft_host::machine;
 
 use crate::client::{Client, ClientError};
@@ -61,7 +62,7 @@ pub(crate) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
         Printer::default().print(&format!("http://{}/{}/ui", listener.local_addr()?, proxy.key))?;
         let router = Router::new().fallback(get(forward)).with_state(proxy);
         let stop_rx = Box::pin(async { drop(stop_rx.await) });
-        weft_api::serve_ui_proxy(listener, router, Limits::default(), stop_rx).await;
+        serve_ui_proxy(listener, router, Limits::default(), stop_rx).await;
         Ok(ExitCode::SUCCESS)
     });
     // Do not block on a request that is still waiting for the agent.
@@ -73,15 +74,15 @@ pub(crate) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
 /// `key`, followed by one of the web UI's paths.
 fn upstream_path(key: &str, uri: &Uri) -> Option<String> {
     let (given, path) = uri.path().strip_prefix('/')?.split_at_checked(key.len())?;
-    let has_key = weft_api::constant_time_eq(key.as_bytes(), given.as_bytes());
+    let has_key = constant_time_eq(key.as_bytes(), given.as_bytes());
     let query = uri.query().unwrap_or_default();
-    (has_key && weft_api::ui::PATHS.contains(&path)).then(|| format!("{path}?{query}"))
+    (has_key && PATHS.contains(&path)).then(|| format!("{path}?{query}"))
 }
 
 async fn forward(State(proxy): State<Arc<Proxy>>, uri: Uri) -> Response {
     let mut response = match upstream_path(&proxy.key, &uri) {
         None => (StatusCode::NOT_FOUND, "open the URL that `agent ui` printed\n").into_response(),
-        Some(path) if path.starts_with("/ui?") => weft_api::ui::page_response(),
+        Some(path) if path.starts_with("/ui?") => page_response(),
         Some(path) => {
             let content_type =
                 if path.starts_with("/v1/explain?") { "text/plain" } else { "application/json" };
@@ -96,7 +97,7 @@ async fn forward(State(proxy): State<Arc<Proxy>>, uri: Uri) -> Response {
             }
         }
     };
-    weft_api::ui::add_security_headers(&mut response);
+    add_security_headers(&mut response);
     response
 }
 

@@ -45,6 +45,7 @@ pub async fn propose_for_operator(
     propose(client, op).await.map_err(|why| unknown_outcome_error(&why))
 }
 
+/// Proposes `op` and returns its outcome. After an error, the command may still be applied.
 pub async fn propose(client: &dyn LedgerClient, op: Op) -> Result<Outcome, BackendError> {
     let request = client.next_request();
     let answer = client.propose(request, op, PROPOSAL_TIMEOUT).await;

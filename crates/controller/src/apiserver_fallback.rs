@@ -57,8 +57,9 @@ fn configured_service(config: &Kubernetes) -> Option<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_config::{Config, Flags, MapEnv};
+
+    use super::*;
 
     fn config(more: &[(&str, &str)]) -> Kubernetes {
         let host = ("KUBERNETES_SERVICE_HOST", "10.96.0.1");

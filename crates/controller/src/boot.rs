@@ -22,6 +22,7 @@ use weft_kube::departed::DepartureTracker;
 use weft_kube::events::Emitter;
 use weft_kube::record::VersionedRecord;
 use weft_kube::{Kube, KubeError, contacts, node, proxy, timing};
+use weft_overlay::peers::PeerCache;
 use weft_proto::api::Condition;
 use weft_proto::id::NodeId;
 
@@ -259,7 +260,7 @@ fn build_params(config: &Config, kube: Kube, store: Store, known: JoinInfo) -> B
     if targets.is_empty() {
         let port = config.mesh_port;
         targets = known.contacts.iter().map(|contact| contacts::target(contact, port)).collect();
-        let peer_store = weft_overlay::peers::PeerCache::open(&config.state_dir);
+        let peer_store = PeerCache::open(&config.state_dir);
         targets.extend(peer_store.random_targets(contacts::TARGET_CONTACT_COUNT, port));
         targets.sort_unstable();
         targets.dedup();
@@ -545,14 +546,14 @@ pub(crate) fn mountinfo(config: &Config) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use weft_proto::id::ClusterId;
-    use weft_proto::ledger::Op;
-
-    use super::*;
     use weft_cluster::consensus::inspect::seed_ledger;
     use weft_config::{Flags, MapEnv};
+    use weft_proto::id::ClusterId;
+    use weft_proto::ledger::Op;
     use weft_testkit::TempDir;
     use weft_testkit::ledger::ledger_of;
+
+    use super::*;
 
     const ME: NodeId = NodeId([1; 16]);
 

@@ -18,7 +18,7 @@ use weft_overlay::underlay::sockaddr_ip;
 use weft_pods::foreign_addresses::UsedNetworks;
 use weft_proto::id::NodeId;
 
-/// The daemon's Kubernetes client and the state that goes with it.
+/// The agent's Kubernetes client and the state that goes with it.
 pub struct KubeContext {
     /// API server client.
     pub kube: Kube,
@@ -125,8 +125,9 @@ pub(crate) fn local_addresses(addresses: &[IpAddr]) -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_testkit::Ns;
+
+    use super::*;
 
     /// Happens when a virtual IP has moved to another machine.
     #[test]

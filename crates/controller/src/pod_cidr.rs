@@ -1,8 +1,9 @@
 //! Discovers the pod CIDR when `IPALLOC_RANGE` is not set.
 //!
-//! An existing cluster decides: a member reads its ledger, and a new node reads the ConfigMap `weft`.
-//! Only before the cluster is bootstrapped does the configuration of Kubernetes count. Nodes may then
-//! see different values; the bootstrapping node's value wins, and the others restart with it.
+//! An existing cluster decides: a member reads its ledger, and a new node reads the ConfigMap
+//! `weft`. Only before the cluster is bootstrapped does the configuration of Kubernetes count.
+//! Nodes may then see different values; the bootstrapping node's value wins, and the others restart
+//! with it.
 
 use std::time::{Duration, Instant};
 
@@ -35,8 +36,8 @@ const LEDGER_ORIGIN: &str = "the cluster's state";
 /// Pod CIDRs, with the place where they were found.
 type Discovered = (Vec<IpNet>, &'static str);
 
-/// Returns true if this agent discovers its pod CIDR. With `KUBE_PEERS` or `IPALLOC_INIT` there is no
-/// ConfigMap through which the nodes could agree, so the default applies.
+/// Returns true if this agent discovers its pod CIDR. With `KUBE_PEERS` or `IPALLOC_INIT` there is
+/// no ConfigMap through which the nodes could agree, so the default applies.
 pub fn is_automatic(config: &Config) -> bool {
     !config.has_explicit_range() && !has_static_peers(config)
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use weft_cluster::state_dir::archive;
 
 use ipnet::IpNet;
 use weft_cluster::consensus::BootstrapMode;
 use weft_cluster::leases::own_key;
+use weft_cluster::state_dir::archive;
 use weft_host::collections::CollectTree;
 use weft_kube::bootstrap::{BootstrapCandidate, BootstrapStep, Record};
 use weft_kube::cache::Cache;

@@ -2,23 +2,20 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use weft_api::messages::RelayRequest;
 use weft_kube::service_backends::{Backend, Frontend, ServiceQuery};
 use weft_mesh::net::{Member, PeerNet};
 
-use crate::relay::relay;
-use crate::{Diagnostics, Request};
-
-const HOST_PORT_TIMEOUT_MS: u64 = 2000;
+use crate::Diagnostics;
 
 /// The destination that a client connects to.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Query {
+    /// The address and port, before DNAT.
     pub to: SocketAddr,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
+    /// The name of the node that hosts the client, if known.
     pub client_node: Option<String>,
 }
 
@@ -28,23 +25,36 @@ pub struct Query {
 pub enum Destination {
     /// No service and no host port has the address and port.
     Direct,
-    /// DNAT leads to one of the backends. `name` is `service shop/db`, for example.
-    Translated { name: String, frontend: Frontend, backends: Vec<Backend> },
+    /// DNAT leads to one of the backends.
+    Translated {
+        /// Describes the service or host port, as in `service shop/db`.
+        name: String,
+        /// The kind of address that the client connects to.
+        frontend: Frontend,
+        /// The endpoints that the connection may be sent to.
+        backends: Vec<Backend>,
+    },
     /// DNAT may apply. The text explains why this could not be determined.
     Unknown(String),
 }
 
-/// Resolves a destination. The future is boxed because it is recursive: resolving sends requests to
-/// nodes, including this one.
-pub(crate) fn resolve(diagnostics: &Diagnostics, query: Query) -> BoxFuture<'_, Destination> {
-    Box::pin(async move {
-        try_resolve(diagnostics, &query).await.unwrap_or_else(|why| {
-            Destination::Unknown(format!("cannot determine where {} leads: {why}", query.to))
-        })
+/// Finds out where a connection goes. `host_port_on` asks the named node for the pod that has the
+/// host port in `query`.
+pub(crate) async fn resolve<F: Future<Output = Result<Option<SocketAddr>, String>>>(
+    diagnostics: &Diagnostics,
+    query: &Query,
+    host_port_on: impl FnOnce(String) -> F,
+) -> Destination {
+    try_resolve(diagnostics, query, host_port_on).await.unwrap_or_else(|why| {
+        Destination::Unknown(format!("cannot determine where {} leads: {why}", query.to))
     })
 }
 
-async fn try_resolve(diagnostics: &Diagnostics, query: &Query) -> Result<Destination, String> {
+async fn try_resolve<F: Future<Output = Result<Option<SocketAddr>, String>>>(
+    diagnostics: &Diagnostics,
+    query: &Query,
+    host_port_on: impl FnOnce(String) -> F,
+) -> Result<Destination, String> {
     let address = query.to.ip();
     let node = node_with_address(diagnostics, address);
     let in_pod_cidr =
@@ -78,7 +88,7 @@ async fn try_resolve(diagnostics: &Diagnostics, query: &Query) -> Result<Destina
         }
     }
     let Some(node) = node else { return Ok(Destination::Direct) };
-    let target = query_host_port(diagnostics, &node, query).await;
+    let target = host_port_on(node.clone()).await;
     let target = target.map_err(|why| format!("it may be a host port on {node}, but {why}"))?;
     Ok(target.map_or(Destination::Direct, |address| Destination::Translated {
         name: format!("a host port on {node}"),
@@ -106,19 +116,6 @@ pub(crate) fn node_of(diagnostics: &Diagnostics, address: IpAddr) -> Option<Stri
     let block = diagnostics.consensus.ledger().owner_of(address);
     let owner = block.map(|block| diagnostics.mesh.view().name_of(block.owner));
     owner.or_else(|| node_with_address(diagnostics, address))
-}
-
-async fn query_host_port(
-    diagnostics: &Diagnostics,
-    node: &str,
-    query: &Query,
-) -> Result<Option<SocketAddr>, String> {
-    let request = serde_json::to_value(Request::HostPort(query.clone())).unwrap_or_default();
-    let order =
-        RelayRequest { nodes: vec![node.to_owned()], request, timeout_ms: HOST_PORT_TIMEOUT_MS };
-    let reply = relay(diagnostics, order).await.map_err(|error| error.to_string())?.pop();
-    let answer = reply.ok_or("there is no reply")?.answer.map_err(|why| why.to_string())?;
-    serde_json::from_value(answer).map_err(|error| error.to_string())
 }
 
 /// Returns the address and port of the local pod that has this host port.

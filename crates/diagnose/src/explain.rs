@@ -9,7 +9,8 @@ use weft_kube::service_backends::Frontend;
 use weft_policy::explain::{Endpoint, ExplainQuery, Explanation, PortSpec, Reason};
 
 use crate::Diagnostics;
-use crate::destination::{Destination, Query, node_of, resolve};
+use crate::destination::{Destination, Query, node_of};
+use crate::relay::resolve;
 
 const MAX_LISTED_ENDPOINTS: usize = 4;
 

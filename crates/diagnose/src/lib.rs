@@ -18,6 +18,7 @@ mod kernel;
 mod locate;
 mod relay;
 pub mod report;
+mod request;
 mod tap;
 pub mod test;
 pub mod trace;
@@ -27,8 +28,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use weft_api::backend::{DiagnosticsBackend, StatusBackend};
 use weft_api::messages::{NodeReply, RelayRequest};
 use weft_cluster::consensus::ConsensusHandle;
@@ -45,35 +44,7 @@ use weft_proto::id::NodeId;
 
 pub use locate::LocateResult;
 pub use relay::serve;
-
-/// One step of a diagnostic command, executed on one node. New fields need a default value; a
-/// change of meaning needs a new variant.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Request {
-    /// The response is a [`test::Participant`].
-    TestBegin(u64),
-    /// The response is a [`test::SendResults`].
-    TestSend(test::Plan),
-    /// The response is a [`test::Arrivals`].
-    TestEnd(u64),
-    /// The response is a [`report::Files`].
-    Report { names: bool },
-    /// Looks up a pod name or an address. The response is a list of [`LocateResult`].
-    Locate(String),
-    /// The response is a [`destination::Destination`].
-    Resolve(destination::Query),
-    /// The response is the address and port of the pod that has this host port, if any.
-    HostPort(destination::Query),
-    /// The response is a [`trace::Hop`].
-    TraceHop(trace::Flow),
-    /// Watches the flow for the given number of seconds. The response is a list of [`trace::Step`].
-    TraceWatch(trace::Flow, u8),
-    /// The response is true if the capture includes payloads, false if it has only headers.
-    CaptureBegin(capture::CaptureSpec),
-    /// The response is a [`capture::Packets`].
-    CaptureFetch { id: u64, last: bool },
-}
+pub use request::Request;
 
 /// The node on which the operator runs the diagnostic command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,31 +121,4 @@ async fn read_kernel<T: Send + 'static>(
         work()
     };
     machine::blocking(work).await.map_err(|error| error.to_string())
-}
-
-/// Executes a step on this node. The error is a message for the operator.
-async fn execute(
-    diagnostics: &Diagnostics,
-    request: Request,
-    requester: Requester,
-) -> Result<Value, String> {
-    fn json(answer: &impl Serialize) -> Result<Value, String> {
-        serde_json::to_value(answer).map_err(|error| error.to_string())
-    }
-    let sessions = &diagnostics.sessions;
-    match request {
-        Request::TestBegin(run) => json(&test::begin(diagnostics, run).await?),
-        Request::TestSend(plan) => json(&test::send(diagnostics, &plan).await?),
-        Request::TestEnd(run) => json(&sessions.tests.end(run)?),
-        Request::Report { names } => json(&report::gather(diagnostics, names).await?),
-        Request::Locate(name) => json(&locate::locate(diagnostics, &name)),
-        Request::Resolve(query) => json(&destination::resolve(diagnostics, query).await),
-        Request::HostPort(query) => json(&destination::host_port(diagnostics, &query)),
-        Request::TraceHop(flow) => json(&trace::trace_hop(diagnostics, flow).await?),
-        Request::TraceWatch(flow, seconds) => {
-            json(&trace::watch(diagnostics, flow, seconds).await?)
-        }
-        Request::CaptureBegin(spec) => json(&capture::begin(diagnostics, spec, requester).await?),
-        Request::CaptureFetch { id, last } => json(&sessions.captures.fetch(id, last, requester)?),
-    }
 }

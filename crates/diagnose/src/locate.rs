@@ -12,6 +12,7 @@ use crate::Diagnostics;
 pub struct LocateResult {
     /// `namespace/name`, or the container ID if there is no pod name. `None` for the node itself.
     pub pod: Option<String>,
+    /// The addresses of the pod or node.
     pub addresses: Vec<IpAddr>,
 }
 

@@ -1,10 +1,12 @@
-//! Relays diagnostic requests to other nodes, and serves their requests.
+//! Executes the steps of diagnostic commands on this node, and relays them to other nodes.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use weft_api::messages::{NodeReply, RelayRequest, StepError};
@@ -17,12 +19,16 @@ use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{DiagnoseQuery, DiagnoseReply, Failure};
 
-use crate::{Diagnostics, Requester};
+use crate::destination::{self, Destination, Query};
+use crate::request::Request;
+use crate::{Diagnostics, Requester, capture, locate, report, test, trace};
 
 /// Upper limit on the time that one node gets for a step of a diagnostic command.
 const MAX_STEP_TIMEOUT: Duration = Duration::from_secs(35);
 /// Maximum number of requests from other nodes that are served concurrently.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
+/// Time that a node gets to look up a host port.
+const HOST_PORT_TIMEOUT_MS: u64 = 2000;
 
 /// Executes a step of a diagnostic command on the requested nodes, which may include this one.
 /// Returns their replies, sorted by node name.
@@ -51,9 +57,8 @@ pub(crate) async fn relay(
         if !is_selected(own) {
             return None;
         }
-        let answer = super::execute(diagnostics, step, Requester::ThisNode)
-            .await
-            .map_err(StepError::Rejected);
+        let answer =
+            execute(diagnostics, step, Requester::ThisNode).await.map_err(StepError::Rejected);
         Some(NodeReply { node: own.clone(), overlay: diagnostics.ipam.own_addresses(), answer })
     };
     let timeout = Duration::from_millis(timeout_ms).min(MAX_STEP_TIMEOUT);
@@ -76,6 +81,54 @@ pub(crate) async fn relay(
         }
     }
     Ok(by_name.into_values().collect())
+}
+
+/// Executes a step on this node. The error is a message for the operator.
+async fn execute(
+    diagnostics: &Diagnostics,
+    request: Request,
+    requester: Requester,
+) -> Result<Value, String> {
+    fn json(answer: &impl Serialize) -> Result<Value, String> {
+        serde_json::to_value(answer).map_err(|error| error.to_string())
+    }
+    let sessions = &diagnostics.sessions;
+    match request {
+        Request::TestBegin(run) => json(&test::begin(diagnostics, run).await?),
+        Request::TestSend(plan) => json(&test::send(diagnostics, &plan).await?),
+        Request::TestEnd(run) => json(&sessions.tests.end(run)?),
+        Request::Report { names } => json(&report::gather(diagnostics, names).await?),
+        Request::Locate(name) => json(&locate::locate(diagnostics, &name)),
+        Request::Resolve(query) => json(&resolve(diagnostics, query).await),
+        Request::HostPort(query) => json(&destination::host_port(diagnostics, &query)),
+        Request::TraceHop(flow) => json(&trace::trace_hop(diagnostics, flow).await?),
+        Request::TraceWatch(flow, seconds) => {
+            json(&trace::watch(diagnostics, flow, seconds).await?)
+        }
+        Request::CaptureBegin(spec) => json(&capture::begin(diagnostics, spec, requester).await?),
+        Request::CaptureFetch { id, last } => json(&sessions.captures.fetch(id, last, requester)?),
+    }
+}
+
+/// Resolves a destination. The future is boxed, because this step may relay another one.
+pub(crate) fn resolve(diagnostics: &Diagnostics, query: Query) -> BoxFuture<'_, Destination> {
+    Box::pin(async move {
+        let host_port_on = |node| query_host_port(diagnostics, node, &query);
+        destination::resolve(diagnostics, &query, host_port_on).await
+    })
+}
+
+/// Asks `node` for the pod that has the host port in `query`.
+async fn query_host_port(
+    diagnostics: &Diagnostics,
+    node: String,
+    query: &Query,
+) -> Result<Option<SocketAddr>, String> {
+    let request = serde_json::to_value(Request::HostPort(query.clone())).unwrap_or_default();
+    let order = RelayRequest { nodes: vec![node], request, timeout_ms: HOST_PORT_TIMEOUT_MS };
+    let reply = relay(diagnostics, order).await.map_err(|error| error.to_string())?.pop();
+    let answer = reply.ok_or("there is no reply")?.answer.map_err(|why| why.to_string())?;
+    serde_json::from_value(answer).map_err(|error| error.to_string())
 }
 
 fn parse_response(response: Result<Frame, CallError>) -> Result<Value, StepError> {
@@ -117,7 +170,7 @@ impl DiagnoseService {
         let DiagnoseQuery { json } = request.decode()?;
         let step = serde_json::from_slice(&json)
             .map_err(|_| failure(Failure::UNKNOWN_KIND, "unsupported diagnostic request"))?;
-        let answer = super::execute(&diagnostics, step, Requester::Node(from)).await;
+        let answer = execute(&diagnostics, step, Requester::Node(from)).await;
         let answer = answer.map_err(|why| failure(Failure::BAD_REQUEST, &why))?;
         Ok(Some(Frame::new(&DiagnoseReply { json: answer.to_string().into_bytes() })?))
     }

@@ -3,7 +3,7 @@
 use weft_cluster::leases::Leaving;
 use weft_proto::api::{Condition, ConsensusStatus, Health, Reason};
 
-use crate::NodeContext;
+use crate::context::NodeContext;
 
 /// Returns a condition if this node has not joined yet or consensus makes no progress.
 ///

@@ -160,6 +160,7 @@ pub async fn watch(state_dir: PathBuf, conditions: Arc<Conditions>) {
     }
 }
 
+/// Returns the message for a `RUN_DIR` that cannot be written because of `why`.
 pub fn run_dir_unwritable_message(why: &str) -> String {
     format!("RUN_DIR cannot be written, so no pod can start or stop: {why}")
 }
@@ -179,8 +180,9 @@ pub fn run_dir_unwritable(why: &str) -> Condition {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use super::*;
     use weft_testkit::TempDir;
+
+    use super::*;
 
     const ENOUGH_SPACE: DiskUsage =
         DiskUsage { bytes: MIN_FREE_BYTES, inodes: Some(MIN_FREE_INODES), read_only: false };

@@ -4,7 +4,7 @@ use weft_host::text::{join_first, pluralize};
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 
-use crate::{MAX_LISTED_NODES, NodeContext, removal_command};
+use crate::context::{MAX_LISTED_NODES, NodeContext, removal_command};
 
 /// Returns the ledger members that the mesh considers dead. Non-members are skipped, because they
 /// are neither expected to respond nor removable.

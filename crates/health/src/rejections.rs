@@ -14,7 +14,7 @@ use weft_mesh::PeerRejection;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::wire::v1::Failure;
 
-use crate::{MAX_LISTED_NODES, NodeContext};
+use crate::context::{MAX_LISTED_NODES, NodeContext};
 
 /// How long a rejection stays relevant: the peer that rejected this node counts as alive and may
 /// reject it again. This is long because a member may be dialed less often than an unknown peer
@@ -262,6 +262,8 @@ pub fn why_recovery_is_unsafe(rejections: &[PeerRejection]) -> Option<String> {
     ))
 }
 
+/// Explains why this node has not joined the cluster yet. A recent rejection takes precedence over
+/// what consensus is `waiting` for.
 pub fn why_not_joined(rejections: &[PeerRejection], waiting: Option<String>) -> String {
     if let Some(rejection) = recent_rejection(rejections) {
         return format!("{} refused this node: {}", rejection.address, rejection.message);

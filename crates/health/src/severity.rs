@@ -1,14 +1,15 @@
 //! Raises conditions to BROKEN where they mean that this node's pods are cut off.
 //!
-//! None of these reasons has `Property::StopsPods` or affects readiness, so kubelet neither restarts
-//! the agent nor stalls a rollout for them. A restart would fix none of them.
+//! None of these reasons has `Property::StopsPods` or affects readiness, so kubelet neither
+//! restarts the agent nor stalls a rollout for them. A restart would fix none of them.
 
 use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 
 /// Marks the conditions that explain why this node's pods reach no other node.
 ///
-/// `peers` are the other nodes. `all_tunnels_dead` means that some agents answer, but no probe through
-/// any tunnel does. Silent peers alone are no evidence: this node may be the healthy survivor.
+/// `peers` are the other nodes. `all_tunnels_dead` means that some agents answer, but no probe
+/// through any tunnel does. Silent peers alone are no evidence: this node may be the healthy
+/// survivor.
 pub fn escalate_cut_off(all: &mut [Condition], peers: &[MemberStatus], all_tunnels_dead: bool) {
     let reaches_a_kernel = peers.iter().any(|peer| peer.kernel_answers == Some(true));
     if peers.is_empty() || reaches_a_kernel {

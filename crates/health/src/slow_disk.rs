@@ -88,8 +88,9 @@ fn find_device<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_testkit::TempDir;
+
+    use super::*;
 
     #[test]
     fn the_condition_names_the_device() {

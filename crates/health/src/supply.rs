@@ -3,8 +3,8 @@
 use weft_cluster::leases::LeaseStats;
 use weft_proto::api::{Condition, Health, IpamStatus, Reason};
 
+use crate::context::removal_command;
 use crate::disk_space::run_dir_unwritable;
-use crate::removal_command;
 
 /// Percentage of addresses in use at which operators are advised to add a range.
 const HIGH_USAGE_PERCENT: u64 = 95;

@@ -1,14 +1,19 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use weft_cluster::leases::Leaving;
-use weft_proto::api::{FamilyStatus, MemberStatus, OwnerStatus, Reason, VoterStatus};
-use weft_proto::id::ClusterId;
+use weft_cluster::leases::{LeaseStats, Leaving};
+use weft_mesh::PeerRejection;
+use weft_proto::api::{
+    Condition, ConsensusStatus, FamilyStatus, Health, IpamStatus, MemberStatus, OwnerStatus,
+    Reason, VoterStatus,
+};
+use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::ledger::Op;
 use weft_proto::wire::v1::Failure;
 use weft_testkit::ledger::ledger_of;
 
 use super::*;
+use crate::rejections::recent_rejection;
 
 const DEGRADED: Health = Health::Degraded;
 

@@ -95,9 +95,9 @@ fn boot_id_and_uptime() -> Option<(String, Duration)> {
 #[cfg(test)]
 mod tests {
     use weft_proto::api::{Health, Reason};
+    use weft_testkit::TempDir;
 
     use super::*;
-    use weft_testkit::TempDir;
 
     #[test]
     fn condition_start_time_survives_a_restart() {

@@ -16,6 +16,7 @@ pub struct Demand {
 }
 
 impl Demand {
+    /// Keeps the flag active for `duration` from now.
     pub fn activate(&self, duration: Duration) {
         let before = lock(&self.until).replace(Instant::now() + duration);
         if before.is_none_or(|until| until <= Instant::now()) {
@@ -23,6 +24,7 @@ impl Demand {
         }
     }
 
+    /// Returns true if the last activation has not expired.
     pub fn is_active(&self) -> bool {
         lock(&self.until).is_some_and(|until| Instant::now() < until)
     }

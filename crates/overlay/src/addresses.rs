@@ -157,13 +157,6 @@ impl OverlayTable {
     }
 }
 
-/// Returns a local and a peer address of the same family, using the peer's first address that has a
-/// match.
-pub fn same_family_pair(own: &[IpAddr], theirs: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
-    let like = |theirs: &IpAddr| own.iter().find(|own| own.is_ipv4() == theirs.is_ipv4());
-    theirs.iter().find_map(|theirs| Some((*like(theirs)?, *theirs)))
-}
-
 /// The last known overlay addresses of all members.
 pub struct OverlayAddresses {
     pub(crate) config: Arc<Config>,
@@ -199,36 +192,36 @@ impl OverlayAddresses {
 
 /// Keeps the table of the members' addresses up to date and notifies the policy engine, if any, of
 /// changes. Never returns.
-pub(crate) async fn follow(owner: Arc<OverlayAddresses>, policy: Option<EngineHandle>) {
-    let path: Arc<Path> = owner.config.state_dir.join(OVERLAY_FILE).into();
-    let notify = |addresses| {
+pub(crate) async fn follow(addresses: Arc<OverlayAddresses>, policy: Option<EngineHandle>) {
+    let path: Arc<Path> = addresses.config.state_dir.join(OVERLAY_FILE).into();
+    let notify = |overlay| {
         if let Some(engine) = &policy {
-            engine.submit(vec![Change::Overlay(addresses)]);
+            engine.submit(vec![Change::Overlay(overlay)]);
         }
     };
     // Notify the engine before any update from the API server can arrive.
     let mut known = OverlayTable::open(&path);
-    if owner.config.uplink.is_empty() {
+    if addresses.config.uplink.is_empty() {
         known.internal_ips.clear();
     }
     let mut notified = known.addresses(|_, _| true);
-    *lock(&owner.table) = known;
+    *lock(&addresses.table) = known;
     notify(notified.clone());
     let mut seen: Option<(Arc<Ledger>, Arc<MeshView>)> = None;
     let (mut dirty, mut write_at) = (false, Instant::now());
     loop {
         aligned_timer::wait(POLL_INTERVAL).await;
-        let (ledger, view) = (owner.consensus.ledger(), owner.mesh.view());
+        let (ledger, view) = (addresses.consensus.ledger(), addresses.mesh.view());
         let same_ledger = seen.as_ref().is_some_and(|(seen, _)| Arc::ptr_eq(seen, &ledger));
         let same_view = seen.as_ref().is_some_and(|(_, seen)| Arc::ptr_eq(seen, &view));
-        let same_internal_ips = !lock(&owner.table).internal_ips_changed;
+        let same_internal_ips = !lock(&addresses.table).internal_ips_changed;
         if ledger.cluster().is_some() && !(same_ledger && same_view && same_internal_ips) {
             let now = {
-                let mut table = lock(&owner.table);
+                let mut table = lock(&addresses.table);
                 table.record_unresponsive(&ledger, &view, Instant::now());
                 // After a restart, the ledger may lack its latest entries until a peer is reached.
                 if ledger.head().index < table.index
-                    && owner.started.elapsed() < MAX_SETTLING_PERIOD
+                    && addresses.started.elapsed() < MAX_SETTLING_PERIOD
                 {
                     continue;
                 }
@@ -248,7 +241,7 @@ pub(crate) async fn follow(owner: Arc<OverlayAddresses>, policy: Option<EngineHa
             seen = Some((ledger, view));
         }
         if dirty && Instant::now() >= write_at {
-            let table = lock(&owner.table).clone();
+            let table = lock(&addresses.table).clone();
             write_at = Instant::now() + save_cooldown(table.nodes.len());
             dirty = !store(&path, table).await;
         }
@@ -268,16 +261,23 @@ pub(crate) fn own_virtual_address(mesh: &MeshHandle) -> Option<IpAddr> {
     mesh.view().is_behind_nat(mesh.me()).then(|| virtual_address(&mesh.me().0))
 }
 
+/// Returns a local and a peer address of the same family, using the peer's first address that has a
+/// match.
+pub fn same_family_pair(own: &[IpAddr], theirs: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
+    let like = |theirs: &IpAddr| own.iter().find(|own| own.is_ipv4() == theirs.is_ipv4());
+    theirs.iter().find_map(|theirs| Some((*like(theirs)?, *theirs)))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use weft_mesh::net::{Liveness, Member};
     use weft_proto::id::ClusterId;
     use weft_proto::ledger::Op;
     use weft_proto::wire::v1::NodeRecord;
+    use weft_testkit::ledger::ledger_of;
 
     use super::*;
-    use weft_mesh::net::{Liveness, Member};
-    use weft_testkit::ledger::ledger_of;
 
     fn node(n: u8) -> NodeId {
         NodeId([n; 16])

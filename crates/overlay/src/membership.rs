@@ -81,8 +81,8 @@ impl Membership {
         self.evict_member(node, name, true).await
     }
 
-    /// Fails at once if most voters are unreachable. A proposal would time out, and might still take
-    /// effect much later, when the node is back.
+    /// Fails at once if most voters are unreachable. A proposal would time out, and might still
+    /// take effect much later, when the node is back.
     fn require_quorum(&self) -> Result<(), BackendError> {
         let status = self.consensus.status();
         let silent = status.voters.iter().filter(|voter| !voter.alive);
@@ -254,8 +254,8 @@ fn has_successor(ledger: &Ledger, view: &MeshView, node: NodeId) -> bool {
     others.any(|other| view.name_of(*other) == name)
 }
 
-/// Returns true if a live node has the name and underlay address of `node`: the same machine with an
-/// empty STATE_DIR. Its kernel then answers for the new identity.
+/// Returns true if a live node has the name and underlay address of `node`: the same machine with
+/// an empty STATE_DIR. Its kernel then answers for the new identity.
 fn runs_under_new_identity(view: &MeshView, node: NodeId) -> bool {
     let Some(old) = view.members.get(&node).map(|member| &member.record) else { return false };
     view.members.iter().any(|(other, member)| {
@@ -270,12 +270,12 @@ fn runs_under_new_identity(view: &MeshView, node: NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use ipnet::IpNet;
+    use weft_mesh::net::{Liveness, Member};
     use weft_proto::id::ClusterId;
     use weft_proto::wire::v1::NodeRecord;
+    use weft_testkit::ledger::{join, ledger_of};
 
     use super::*;
-    use weft_mesh::net::{Liveness, Member};
-    use weft_testkit::ledger::{join, ledger_of};
 
     #[test]
     fn a_live_node_with_the_same_name_is_a_successor() {

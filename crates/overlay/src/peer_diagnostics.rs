@@ -116,11 +116,11 @@ pub(crate) fn mtu_too_large_condition(
 mod tests {
     use std::sync::Arc;
 
+    use weft_mesh::net::Liveness::{self, Alive, Dead};
+    use weft_mesh::net::Member;
     use weft_proto::wire::v1::NodeRecord;
 
     use super::*;
-    use weft_mesh::net::Liveness::{self, Alive, Dead};
-    use weft_mesh::net::Member;
 
     fn member(name: &str, state: &str, address: &str) -> MemberStatus {
         MemberStatus {

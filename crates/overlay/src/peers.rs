@@ -1,6 +1,6 @@
 //! The last known underlay addresses of peers. They are persisted so that an agent that starts
-//! while no peer responds can still program its routes. `overlay.rs` explains why it has a separate
-//! file.
+//! while no peer responds can still program its routes. `addresses.rs` explains why it has a
+//! separate file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -190,9 +190,9 @@ mod tests {
     use weft_proto::id::ClusterId;
     use weft_proto::ledger::Op;
     use weft_proto::wire::v1::NodeRecord;
+    use weft_testkit::ledger::ledger_of;
 
     use super::*;
-    use weft_testkit::ledger::ledger_of;
 
     fn view(members: &[(u8, &str, Liveness)]) -> MeshView {
         let member = |(n, underlay, liveness): &(u8, &str, Liveness)| {

@@ -110,6 +110,7 @@ pub fn require_key(mesh: &MeshHandle) -> Result<(), Failure> {
 pub enum QueryError {
     /// The agent's version does not support the request.
     OlderVersion,
+    /// The request failed, for the given reason.
     Failed(String),
 }
 

@@ -25,12 +25,30 @@ const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 /// connection to its peer.
 const MAX_CONCURRENT_CHECKS: usize = 16;
 
-/// The handles of the task that tests WireGuard tunnels.
+/// Tests WireGuard tunnels.
 pub(crate) struct TunnelChecker {
     pub(crate) config: Arc<Config>,
     pub(crate) mesh: MeshHandle,
     pub(crate) probes: Arc<ProbeDriver>,
     pub(crate) encryption: Arc<Encryption>,
+}
+
+impl TunnelChecker {
+    /// Tests the tunnel to a peer. A stopped, partitioned or just restarted agent does not reply to
+    /// probes either, so it must respond over the mesh before and after, with the same incarnation.
+    async fn is_tunnel_broken(&self, node: NodeId) -> bool {
+        let incarnation = self.ping_incarnation(node).await;
+        incarnation.is_some()
+            && self.probes.tunnel_answers(node).await == Some(false)
+            && self.ping_incarnation(node).await == incarnation
+    }
+
+    /// Returns the incarnation of the node's agent if it responds now.
+    async fn ping_incarnation(&self, node: NodeId) -> Option<u64> {
+        let request = Frame::new(&Echo(Vec::new())).ok()?;
+        self.mesh.call(node, request, ECHO_TIMEOUT).await.ok()?;
+        Some(self.mesh.view().members.get(&node)?.record.incarnation)
+    }
 }
 
 /// Checks the tunnels if plaintext fallback is allowed (`prefer` mode). Never returns.
@@ -67,22 +85,4 @@ async fn pause_if_broken(checker: Arc<TunnelChecker>, node: NodeId) -> NodeId {
         pauses.negotiate_pause(node).await;
     }
     node
-}
-
-impl TunnelChecker {
-    /// Tests the tunnel to a peer. A stopped, partitioned or just restarted agent does not reply to
-    /// probes either, so it must respond over the mesh before and after, with the same incarnation.
-    async fn is_tunnel_broken(&self, node: NodeId) -> bool {
-        let incarnation = self.ping_incarnation(node).await;
-        incarnation.is_some()
-            && self.probes.tunnel_answers(node).await == Some(false)
-            && self.ping_incarnation(node).await == incarnation
-    }
-
-    /// Returns the incarnation of the node's agent if it responds now.
-    async fn ping_incarnation(&self, node: NodeId) -> Option<u64> {
-        let request = Frame::new(&Echo(Vec::new())).ok()?;
-        self.mesh.call(node, request, ECHO_TIMEOUT).await.ok()?;
-        Some(self.mesh.view().members.get(&node)?.record.incarnation)
-    }
 }

@@ -48,6 +48,7 @@ pub struct AddressSnapshot {
 }
 
 impl AddressSnapshot {
+    /// Reads the host's current addresses from the data plane.
     pub fn read(dataplane: &DataplaneHandle) -> Self {
         Self {
             preferred: dataplane.underlay(),
@@ -232,7 +233,7 @@ fn shares_subnet(
     nodes.any(|node| in_subnet(&node))
 }
 
-/// The handles of the task that watches the underlay address.
+/// Watches the underlay address.
 pub(crate) struct UnderlayWatcher {
     pub(crate) config: Arc<Config>,
     pub(crate) me: NodeId,
@@ -349,11 +350,11 @@ pub fn sockaddr_ip(address: &SockaddrStorage) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use weft_mesh::net::Liveness::{self, Alive, Dead};
+    use weft_mesh::net::Member;
     use weft_proto::wire::v1::NodeRecord;
 
     use super::*;
-    use weft_mesh::net::Liveness::{self, Alive, Dead};
-    use weft_mesh::net::Member;
 
     const ME: NodeId = NodeId([1; 16]);
 

@@ -119,7 +119,7 @@ impl Encryption {
     }
 }
 
-/// The handles of the task that keeps the WireGuard peers in line with the routes and the keys.
+/// Keeps the WireGuard peers in line with the routes and the keys.
 pub(crate) struct TunnelSync {
     pub(crate) config: Arc<Config>,
     pub(crate) started: Instant,
@@ -131,6 +131,33 @@ pub(crate) struct TunnelSync {
     pub(crate) routes: watch::Receiver<RouteTable>,
     pub(crate) probes: Arc<ProbeDriver>,
     pub(crate) encryption: Arc<Encryption>,
+}
+
+impl TunnelSync {
+    fn check_unencrypted_peers(
+        &self,
+        unencrypted_peers: &UnencryptedPeers,
+        report: &WireGuardReport,
+    ) -> Option<Condition> {
+        // Without a key the problem is on this node, and the WireGuard driver reports it.
+        report.key?;
+        let (view, exchange) = (self.mesh.view(), &self.encryption.exchange);
+        let why = |node| match exchange.key_of(node) {
+            None => UnencryptedCause::Off,
+            Some(_) if report.unused.contains(&node) => UnencryptedCause::Lost,
+            Some(_) => UnencryptedCause::NoTunnel,
+        };
+        let peer = |node| (view.name_of(node), why(node));
+        let mut peers: Vec<_> = unencrypted_peers.overdue(Instant::now()).map(peer).collect();
+        peers.sort();
+        let config = &self.config;
+        let (vxlan_port, port) = (config.vxlan_port, config.encryption_port);
+        let mut report = unencrypted_condition(config.encryption, &peers, vxlan_port, port)?;
+        if peers.iter().any(|(_, why)| *why != UnencryptedCause::Off) {
+            report.hint = add_firewall_hint(&self.dataplane, report.hint);
+        }
+        Some(report)
+    }
 }
 
 /// The local inputs that, together with the peers' keys, determine the desired WireGuard state.
@@ -155,25 +182,31 @@ struct TunnelInputs {
 impl TunnelInputs {
     /// Collects the current inputs. Returns `None` if there is no ledger yet, in which case the
     /// kernel state is left unchanged.
-    fn collect(sync: &TunnelSync, key_generation: u64, fallback: BTreeSet<NodeId>) -> Option<Self> {
+    fn collect(
+        tunnels: &TunnelSync,
+        key_generation: u64,
+        fallback: BTreeSet<NodeId>,
+    ) -> Option<Self> {
         // Of two machines with the same key, only one may have tunnels: the last one to send would
         // receive the packets for both.
-        let duplicate = match sync.ipam.gate() {
+        let duplicate = match tunnels.ipam.gate() {
             AllocationGate::Verifying => return None,
             AllocationGate::Closed(_) => true,
             AllocationGate::Open => false,
         };
-        let (virtual_address, guesses) =
-            (own_virtual_address(&sync.mesh), lock(&sync.encryption.endpoint_guesses).clone());
-        let routes = sync.routes.borrow();
+        let (virtual_address, guesses) = (
+            own_virtual_address(&tunnels.mesh),
+            lock(&tunnels.encryption.endpoint_guesses).clone(),
+        );
+        let routes = tunnels.routes.borrow();
         if !routes.is_initialized {
             return None;
         }
         Some(Self {
             peers: if duplicate { Arc::default() } else { Arc::clone(&routes.peers) },
             key_generation,
-            mtu: sync.dataplane.mtu(),
-            is_starting: !duplicate && sync.started.elapsed() < MAX_SETTLING_PERIOD,
+            mtu: tunnels.dataplane.mtu(),
+            is_starting: !duplicate && tunnels.started.elapsed() < MAX_SETTLING_PERIOD,
             has_unknown_peers: !routes.unknown.is_empty(),
             fallback,
             virtual_address,
@@ -245,9 +278,9 @@ pub(crate) async fn run_key_exchange(encryption: Arc<Encryption>, consensus: Con
 }
 
 /// Keeps the kernel's peers and keys up to date, and announces this node's key. Never returns.
-pub(crate) async fn follow(sync: TunnelSync) {
-    let (mode, port) = (sync.config.encryption, sync.config.encryption_port);
-    let Encryption { exchange, pauses, kernel, .. } = &*sync.encryption;
+pub(crate) async fn follow(tunnels: TunnelSync) {
+    let (mode, port) = (tunnels.config.encryption, tunnels.config.encryption_port);
+    let Encryption { exchange, pauses, kernel, .. } = &*tunnels.encryption;
     let kernel = kernel.as_ref().filter(|_| mode != EncryptionMode::Off);
     let Some(kernel) = kernel else { return std::future::pending().await };
     let key_updates = exchange.watch();
@@ -259,22 +292,23 @@ pub(crate) async fn follow(sync: TunnelSync) {
         if report.key.is_some() || !report.conditions.is_empty() {
             exchange.announce(report.key, port);
         }
-        let view = sync.mesh.view();
-        let lost = sync.probes.lost_peers(&view);
+        let view = tunnels.mesh.view();
+        let lost = tunnels.probes.lost_peers(&view);
         let quiet = report.unanswered.iter().filter(|node| !lost.contains_key(*node));
-        sync.probes.probe_soon(quiet.copied());
+        tunnels.probes.probe_soon(quiet.copied());
         let generation = *key_updates.borrow();
-        if let Some(inputs) = TunnelInputs::collect(&sync, generation, pauses.peers())
+        if let Some(inputs) = TunnelInputs::collect(&tunnels, generation, pauses.peers())
             && applied.as_ref() != Some(&inputs)
         {
             let has_unknown_keys = inputs.peers.keys().any(|node| !exchange.has_statement(*node));
             kernel.set_desired(
-                inputs
-                    .desired_state(&sync.underlay, has_unknown_keys, |node| exchange.key_of(node)),
+                inputs.desired_state(&tunnels.underlay, has_unknown_keys, |node| {
+                    exchange.key_of(node)
+                }),
             );
             let changed =
                 applied.iter().flat_map(|old| old.fallback.symmetric_difference(&inputs.fallback));
-            sync.probes.probe_soon(changed.copied());
+            tunnels.probes.probe_soon(changed.copied());
             applied = Some(inputs);
         }
         if let Some(applied) = &applied {
@@ -291,9 +325,9 @@ pub(crate) async fn follow(sync: TunnelSync) {
                 report.live.contains(node) || is_fallback_pending(node) || relayed(node)
             };
             unencrypted_peers.update(&applied.peers, &view, is_exempt, Instant::now());
-            sync.conditions.set(
+            tunnels.conditions.set(
                 Reason::PeerUnencrypted,
-                sync.check_unencrypted_peers(&unencrypted_peers, &report),
+                tunnels.check_unencrypted_peers(&unencrypted_peers, &report),
             );
         }
         let _ = tokio::time::timeout(POLL_INTERVAL, pauses.changed()).await;
@@ -366,33 +400,6 @@ pub(crate) fn mark_encrypted(
     status
 }
 
-impl TunnelSync {
-    fn check_unencrypted_peers(
-        &self,
-        unencrypted_peers: &UnencryptedPeers,
-        report: &WireGuardReport,
-    ) -> Option<Condition> {
-        // Without a key the problem is on this node, and the WireGuard driver reports it.
-        report.key?;
-        let (view, exchange) = (self.mesh.view(), &self.encryption.exchange);
-        let why = |node| match exchange.key_of(node) {
-            None => UnencryptedCause::Off,
-            Some(_) if report.unused.contains(&node) => UnencryptedCause::Lost,
-            Some(_) => UnencryptedCause::NoTunnel,
-        };
-        let peer = |node| (view.name_of(node), why(node));
-        let mut peers: Vec<_> = unencrypted_peers.overdue(Instant::now()).map(peer).collect();
-        peers.sort();
-        let config = &self.config;
-        let (vxlan_port, port) = (config.vxlan_port, config.encryption_port);
-        let mut report = unencrypted_condition(config.encryption, &peers, vxlan_port, port)?;
-        if peers.iter().any(|(_, why)| *why != UnencryptedCause::Off) {
-            report.hint = add_firewall_hint(&self.dataplane, report.hint);
-        }
-        Some(report)
-    }
-}
-
 /// Encrypted packets use their own port. After decryption they pass through the node's firewall
 /// again, which may only allow traffic that arrives on the uplink.
 pub(crate) fn with_encryption(
@@ -418,10 +425,10 @@ pub(crate) fn with_encryption(
 
 #[cfg(test)]
 mod tests {
+    use weft_mesh::net::{Liveness, Member};
     use weft_proto::wire::v1::NodeRecord;
 
     use super::*;
-    use weft_mesh::net::{Liveness, Member};
 
     fn node(n: u8) -> NodeId {
         NodeId([n; 16])

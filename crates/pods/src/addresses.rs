@@ -121,13 +121,13 @@ mod tests {
     use weft_proto::api::Status;
     use weft_proto::id::ClusterId;
     use weft_proto::ledger::Op;
-
-    use super::*;
     use weft_status::metrics;
     use weft_status::request_stats::StatsSnapshot;
     use weft_status::screen;
     use weft_testkit::ledger::{join, ledger_of};
     use weft_testkit::sample;
+
+    use super::*;
 
     const ME: NodeId = NodeId([1; 16]);
 

@@ -34,61 +34,9 @@ pub(crate) struct Attachments {
     pub(crate) publisher: Arc<IntentPublisher>,
 }
 
-/// Releases the addresses that a request allocated, unless the request completes. Addresses that
-/// the attachment already had are kept, because they may be in use.
-struct AllocationGuard<'a> {
-    attachments: &'a Attachments,
-    key: AttachmentKey,
-    allocated: Vec<IpAddr>,
-}
-
-impl Drop for AllocationGuard<'_> {
-    fn drop(&mut self) {
-        if self.allocated.is_empty() {
-            return;
-        }
-        for address in &self.allocated {
-            if let Err(e) = self.attachments.ipam.release_one(&self.key, *address) {
-                tracing::error!("{e}");
-            }
-        }
-        self.attachments.publisher.publish_leases();
-    }
-}
-
-/// Returns the addresses in `own` that the node uses as the source of packets to pods, at most one
-/// for each family.
-fn source_addresses(own: &[IpAddr], ranges: &[IpNet]) -> Vec<IpAddr> {
-    let inside = |own: &IpAddr| ranges.iter().any(|range| range.contains(own));
-    let own = || own.iter().copied().filter(inside);
-    Family::ALL.into_iter().filter_map(|family| source(own(), family)).collect()
-}
-
-/// Returns an error message if one of the requested host ports is a port of the agent. Traffic for
-/// the agent would go to the pod, so neither other nodes nor the kubelet's probes would reach the
-/// agent.
-fn host_port_conflict(config: &Config, requested: &[PortMapping]) -> Option<String> {
-    let (mesh, http) = (config.mesh_port, config.http_addr);
-    let own = [
-        ("MESH_PORT", "udp", mesh, IpAddr::from(Ipv6Addr::UNSPECIFIED)),
-        ("HTTP_ADDR", "tcp", http.port(), http.ip()),
-    ];
-    let (variable, protocol, port, _) = own.into_iter().find(|(_, protocol, port, at)| {
-        let overlaps = |on: IpAddr| on.is_unspecified() || at.is_unspecified() || on == *at;
-        requested.iter().any(|it| {
-            it.host_port == *port
-                && it.protocol.eq_ignore_ascii_case(protocol)
-                && it.host_ip.is_none_or(overlaps)
-        })
-    })?;
-    Some(format!(
-        "host port {port}/{protocol} is used by the weft agent ({variable}); choose another port"
-    ))
-}
-
 impl Attachments {
-    /// CNI ADD: allocates the addresses, and waits until the routes, the anti-spoofing rules and the
-    /// network policy of the pod are in the kernel.
+    /// CNI ADD: allocates the addresses, and waits until the routes, the anti-spoofing rules and
+    /// the network policy of the pod are in the kernel.
     async fn add(&self, request: AttachRequest) -> Result<Attachment, BackendError> {
         let _busy = IpamService::lock_attachment(&self.ipam, &request.key)?;
         if let Some(why) = host_port_conflict(&self.config, &request.port_mappings) {
@@ -171,7 +119,7 @@ impl Attachments {
             return;
         }
         let released = match sweep::live_attachments(&self.dataplane).await {
-            Ok(wired) => self.ipam.release_superseded(earlier, &wired),
+            Ok(live) => self.ipam.release_superseded(earlier, &live),
             Err(e) => Err(BackendError::Internal(e.to_string())),
         };
         if let Err(e) = released {
@@ -218,6 +166,58 @@ impl Attachments {
     }
 }
 
+/// Releases the addresses that a request allocated, unless the request completes. Addresses that
+/// the attachment already had are kept, because they may be in use.
+struct AllocationGuard<'a> {
+    attachments: &'a Attachments,
+    key: AttachmentKey,
+    allocated: Vec<IpAddr>,
+}
+
+impl Drop for AllocationGuard<'_> {
+    fn drop(&mut self) {
+        if self.allocated.is_empty() {
+            return;
+        }
+        for address in &self.allocated {
+            if let Err(e) = self.attachments.ipam.release_one(&self.key, *address) {
+                tracing::error!("{e}");
+            }
+        }
+        self.attachments.publisher.publish_leases();
+    }
+}
+
+/// Returns the addresses in `own` that the node uses as the source of packets to pods, at most one
+/// for each family.
+fn source_addresses(own: &[IpAddr], ranges: &[IpNet]) -> Vec<IpAddr> {
+    let inside = |own: &IpAddr| ranges.iter().any(|range| range.contains(own));
+    let own = || own.iter().copied().filter(inside);
+    Family::ALL.into_iter().filter_map(|family| source(own(), family)).collect()
+}
+
+/// Returns an error message if one of the requested host ports is a port of the agent. Traffic for
+/// the agent would go to the pod, so neither other nodes nor the kubelet's probes would reach the
+/// agent.
+fn host_port_conflict(config: &Config, requested: &[PortMapping]) -> Option<String> {
+    let (mesh, http) = (config.mesh_port, config.http_addr);
+    let own = [
+        ("MESH_PORT", "udp", mesh, IpAddr::from(Ipv6Addr::UNSPECIFIED)),
+        ("HTTP_ADDR", "tcp", http.port(), http.ip()),
+    ];
+    let (variable, protocol, port, _) = own.into_iter().find(|(_, protocol, port, at)| {
+        let overlaps = |on: IpAddr| on.is_unspecified() || at.is_unspecified() || on == *at;
+        requested.iter().any(|it| {
+            it.host_port == *port
+                && it.protocol.eq_ignore_ascii_case(protocol)
+                && it.host_ip.is_none_or(overlaps)
+        })
+    })?;
+    Some(format!(
+        "host port {port}/{protocol} is used by the weft agent ({variable}); choose another port"
+    ))
+}
+
 impl AttachmentBackend for Attachments {
     fn attach(&self, request: AttachRequest) -> BoxFuture<'_, Result<Attachment, BackendError>> {
         Box::pin(self.add(request))
@@ -251,10 +251,10 @@ impl AttachmentBackend for Attachments {
             // it: the list lacks attachments that were made through a meta-plugin such as Multus.
             // The runtime sends a DEL for the attachments that it abandons itself.
             let unlisted = self.ipam.gc_candidates(&request);
-            let wired = sweep::live_attachments(&self.dataplane).await;
-            let wired = wired.map_err(|e| BackendError::Internal(e.to_string()))?;
+            let live = sweep::live_attachments(&self.dataplane).await;
+            let live = live.map_err(|e| BackendError::Internal(e.to_string()))?;
             let (alive, stale): (Vec<_>, Vec<_>) =
-                unlisted.into_iter().partition(|key| wired.contains(key));
+                unlisted.into_iter().partition(|key| live.contains(key));
             if !alive.is_empty() {
                 let network = request.network.as_deref().unwrap_or_default();
                 tracing::info!(
@@ -285,8 +285,9 @@ impl AttachmentBackend for Attachments {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_config::{Flags, MapEnv};
+
+    use super::*;
 
     #[test]
     fn one_source_address_is_selected_for_each_family() {

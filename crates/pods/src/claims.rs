@@ -12,6 +12,7 @@ use weft_health::why_not_joined;
 use weft_ipam::leases::ClaimError;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
+use weft_proto::attachment::AttachmentKey;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome, Rejection};
@@ -67,15 +68,15 @@ impl AddressClaims {
     /// Leases a specific address, acquiring its block first if necessary.
     pub(crate) async fn claim_address(
         &self,
-        key: &weft_proto::attachment::AttachmentKey,
+        key: &AttachmentKey,
         address: IpAddr,
-        facts: &LeaseMetadata,
+        metadata: &LeaseMetadata,
         timeout: Duration,
     ) -> Result<(), BackendError> {
         // Until this completes no range is known, and every address would be out of range.
         self.wait_until_joined(timeout).await?;
         self.ipam.sync_with_ledger(&self.consensus.ledger());
-        match self.ipam.claim(key, address, facts) {
+        match self.ipam.claim(key, address, metadata) {
             Err(ClaimFailed::Claim(ClaimError::NotOwned)) => {}
             other => return other.map_err(|e| claim_error(address, e)),
         }
@@ -95,7 +96,7 @@ impl AddressClaims {
             }
         }
         self.ipam.sync_with_ledger(&self.consensus.ledger());
-        self.ipam.claim(key, address, facts).map_err(|e| claim_error(address, e))
+        self.ipam.claim(key, address, metadata).map_err(|e| claim_error(address, e))
     }
 
     /// Requests that `owner` transfer `address` to this node.

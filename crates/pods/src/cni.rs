@@ -14,13 +14,10 @@ use weft_host::files;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::conflist::{self, Merged};
-use crate::conflist::{CONFLIST, PLUGIN, is_config_file};
+use crate::conflist::{CONFLIST, PLUGIN, PRIORITY_CONFLIST, is_config_file};
 use crate::multus::{self, DefaultNetwork};
 use crate::sweep;
 
-/// Name of a symlink to the configuration file that sorts before other plugins' files. It is used
-/// while another CNI plugin keeps rewriting its own file.
-pub const PRIORITY_CONFLIST: &str = "00-weft.conflist";
 /// Name under which an unusable conflist is saved. Runtimes ignore files with this extension.
 const BAD_CONFLIST: &str = "10-weft.conflist.bad";
 
@@ -303,11 +300,11 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     use serde_json::json;
+    use weft_config::{Flags, MapEnv};
     use weft_proto::cni::ConflistOptions;
+    use weft_testkit::TempDir;
 
     use super::*;
-    use weft_config::{Flags, MapEnv};
-    use weft_testkit::TempDir;
 
     #[test]
     fn replaces_only_what_differs() {

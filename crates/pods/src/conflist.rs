@@ -13,14 +13,11 @@ use weft_proto::cni::{OLDEST_VERSION, SpecVersion};
 
 /// Name of the configuration file. It sorts before those of most other CNI plugins.
 pub const CONFLIST: &str = "10-weft.conflist";
+/// Name of a symlink to the configuration file that sorts before other plugins' files. It is used
+/// while another CNI plugin keeps rewriting its own file.
+pub const PRIORITY_CONFLIST: &str = "00-weft.conflist";
 /// Name of the plugin binary.
 pub const PLUGIN: &str = "weft";
-
-/// Returns true if runtimes read a file with this name as CNI configuration.
-pub fn is_config_file(name: &str) -> bool {
-    [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end))
-}
-
 /// Subdirectory next to the conflist, named after the network. libcni 1.3 and later append the
 /// plugins in it to the conflist.
 const APPENDED_DIR: &str = "weft";
@@ -168,6 +165,7 @@ fn limits_bandwidth(plugin: &Value) -> bool {
 /// The plugins that libcni appends to the conflist.
 #[derive(Debug, Default)]
 pub struct Appended {
+    /// The configuration of each plugin.
     pub plugins: Vec<Value>,
     /// The first file that libcni cannot parse, and the reason.
     pub(crate) damaged: Option<(PathBuf, String)>,
@@ -197,12 +195,17 @@ pub fn read_appended(dir: &Path) -> Appended {
     found
 }
 
+/// Returns true if runtimes read a file with this name as CNI configuration.
+pub fn is_config_file(name: &str) -> bool {
+    [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end))
+}
+
 #[cfg(test)]
 mod tests {
     use weft_proto::cni::{ConflistOptions, conflist};
+    use weft_testkit::TempDir;
 
     use super::*;
-    use weft_testkit::TempDir;
 
     /// The conflist that the previous release wrote.
     const RELEASED: &str = r#"{

@@ -112,8 +112,9 @@ fn parse_peer(line: &str) -> Option<(IpNet, String)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_config::{Flags, MapEnv};
+
+    use super::*;
 
     fn ips(used: &UsedNetworks) -> Vec<String> {
         used.iter().map(|(net, _)| net.addr().to_string()).collect()

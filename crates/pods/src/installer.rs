@@ -12,7 +12,7 @@ use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::cni::{ConflistOptions, conflist};
 
 use crate::cni::{self, InstallError};
-use crate::conflist;
+use crate::conflist::CONFLIST;
 use crate::multus;
 
 /// Runs before weft's CNI configuration, which is the second argument, is installed. A migration
@@ -90,8 +90,7 @@ fn not_first_condition(path: &Path) -> Condition {
         Health::Broken,
         Reason::CniNotFirst,
         format!(
-            "{path} sorts before {}, and runtimes use the first file: new pods get that network",
-            conflist::CONFLIST
+            "{path} sorts before {CONFLIST}, and runtimes use the first file: new pods get that network"
         ),
         format!(
             "delete that network's DaemonSet so that it cannot recreate the file; then run `mv \

@@ -42,8 +42,9 @@ pub fn intent<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_proto::attachment::AttachmentKey;
+
+    use super::*;
 
     #[test]
     fn pods_are_the_leases_with_an_interface() {

@@ -124,9 +124,10 @@ fn require_no_blocks(ledger: &Ledger, node: NodeId) -> Result<(), BackendError> 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_proto::id::ClusterId;
     use weft_testkit::ledger::ledger_of;
+
+    use super::*;
 
     /// A block that is partly promised to another node is not idle, so it is not released.
     #[test]

@@ -20,7 +20,7 @@ use crate::leave::Leave;
 /// Timeout for one attempt to acquire this node's own overlay address.
 pub const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The handles of the task that maintains the node's own overlay address.
+/// Maintains the node's own overlay address.
 pub(crate) struct OwnAddress {
     pub(crate) config: Arc<Config>,
     pub(crate) me: NodeId,
@@ -33,44 +33,80 @@ pub(crate) struct OwnAddress {
     pub(crate) desired: Vec<IpAddr>,
 }
 
-/// Ensures that this node has an overlay address in every address family of the cluster.
-pub(crate) async fn maintain(task: OwnAddress) {
-    let mut ledgers = task.consensus.subscribe();
-    task.ipam.wait_admitted().await;
-    task.leave.resolve_pending_leave().await;
-    loop {
-        let ledger = ledgers.borrow_and_update().clone();
-        let closed = matches!(task.ipam.gate(), AllocationGate::Closed(_));
-        if ledger.member(task.me).is_some() && !task.ipam.is_leaving() && !closed {
-            let mut failed = None;
-            for family in Family::ALL {
-                let is_needed = ledger.ranges().iter().any(|r| Family::of_net(r) == family);
-                if is_needed && let Err(e) = task.ensure_own_address(family).await {
-                    failed = Some(e);
+impl OwnAddress {
+    /// Ensures that this node has an overlay address in every address family of the cluster.
+    pub(crate) async fn maintain(self) {
+        let mut ledgers = self.consensus.subscribe();
+        self.ipam.wait_admitted().await;
+        self.leave.resolve_pending_leave().await;
+        loop {
+            let ledger = ledgers.borrow_and_update().clone();
+            let closed = matches!(self.ipam.gate(), AllocationGate::Closed(_));
+            if ledger.member(self.me).is_some() && !self.ipam.is_leaving() && !closed {
+                let mut failed = None;
+                for family in Family::ALL {
+                    let is_needed = ledger.ranges().iter().any(|r| Family::of_net(r) == family);
+                    if is_needed && let Err(e) = self.ensure_own_address(family).await {
+                        failed = Some(e);
+                    }
                 }
+                let back_off = failed.is_some();
+                self.conditions.set(
+                    Reason::NoOwnAddress,
+                    failed.map(|e| {
+                        Condition::new(
+                            Health::Broken,
+                            Reason::NoOwnAddress,
+                            format!("this node has no overlay address of its own: {e}"),
+                            hint_for(&e, self.config.expose_ip.is_some()),
+                        )
+                    }),
+                );
+                if back_off {
+                    tokio::time::sleep(Duration::from_secs(2)).await;
+                }
+            } else {
+                self.conditions.set(Reason::NoOwnAddress, None);
             }
-            let back_off = failed.is_some();
-            task.conditions.set(
-                Reason::NoOwnAddress,
-                failed.map(|e| {
-                    Condition::new(
-                        Health::Broken,
-                        Reason::NoOwnAddress,
-                        format!("this node has no overlay address of its own: {e}"),
-                        hint_for(&e, task.config.expose_ip.is_some()),
-                    )
-                }),
-            );
-            if back_off {
-                tokio::time::sleep(Duration::from_secs(2)).await;
+            tokio::select! {
+                changed = ledgers.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(Duration::from_secs(if closed { 1 } else { 10 })) => {}
             }
-        } else {
-            task.conditions.set(Reason::NoOwnAddress, None);
         }
-        tokio::select! {
-            changed = ledgers.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(Duration::from_secs(if closed { 1 } else { 10 })) => {}
+    }
+
+    async fn ensure_own_address(&self, family: Family) -> Result<(), BackendError> {
+        let key = own_key();
+        let metadata = LeaseMetadata::default();
+        let ledger = self.consensus.ledger();
+        let owner = |ip: IpAddr| ledger.owner_of(ip).map(|b| b.owner);
+        for address in self.ipam.own_addresses().into_iter().filter(|a| Family::of(*a) == family) {
+            match owner(address) {
+                Some(node) if node == self.me => return Ok(()),
+                // This node was evicted and the block went to another node, so give up the address.
+                Some(_) => {
+                    tracing::warn!(%address, "own overlay address now belongs to another node; allocating a new one");
+                    self.ipam.release_one(&key, address)?;
+                }
+                None => match self.claims.claim_block(address, ACQUIRE_TIMEOUT).await? {
+                    true => return Ok(()),
+                    false => {
+                        tracing::warn!(%address, "cannot reclaim own overlay address; allocating a new one");
+                        self.ipam.release_one(&key, address)?;
+                    }
+                },
+            }
         }
+
+        if let Some(desired) = self.desired.iter().copied().find(|ip| Family::of(*ip) == family) {
+            return self.claims.claim_address(&key, desired, &metadata, ACQUIRE_TIMEOUT).await;
+        }
+        let (address, existing) =
+            self.ipam.allocate(&key, family, None, &metadata, ACQUIRE_TIMEOUT).await?;
+        if !existing {
+            tracing::info!(%address, "own overlay address");
+        }
+        Ok(())
     }
 }
 
@@ -94,49 +130,13 @@ fn hint_for(error: &BackendError, is_explicit: bool) -> &'static str {
 }
 
 /// Returns the desired addresses of this node, at most one per family: `EXPOSE_IP`, or else its
-/// address under the previous CNI plugin (`before`).
+/// address under the previous CNI plugin.
 pub fn desired_addresses(config: &Config, previous_gateways: &[IpNet]) -> Vec<IpAddr> {
     let all = || config.expose_ip.iter().chain(previous_gateways).map(IpNet::addr);
     Family::ALL
         .into_iter()
         .filter_map(|family| all().find(|ip| Family::of(*ip) == family))
         .collect()
-}
-
-impl OwnAddress {
-    async fn ensure_own_address(&self, family: Family) -> Result<(), BackendError> {
-        let key = own_key();
-        let facts = LeaseMetadata::default();
-        let ledger = self.consensus.ledger();
-        let owner = |ip: IpAddr| ledger.owner_of(ip).map(|b| b.owner);
-        for address in self.ipam.own_addresses().into_iter().filter(|a| Family::of(*a) == family) {
-            match owner(address) {
-                Some(node) if node == self.me => return Ok(()),
-                // This node was evicted and the block went to another node, so give up the address.
-                Some(_) => {
-                    tracing::warn!(%address, "own overlay address now belongs to another node; allocating a new one");
-                    self.ipam.release_one(&key, address)?;
-                }
-                None => match self.claims.claim_block(address, ACQUIRE_TIMEOUT).await? {
-                    true => return Ok(()),
-                    false => {
-                        tracing::warn!(%address, "cannot reclaim own overlay address; allocating a new one");
-                        self.ipam.release_one(&key, address)?;
-                    }
-                },
-            }
-        }
-
-        if let Some(desired) = self.desired.iter().copied().find(|ip| Family::of(*ip) == family) {
-            return self.claims.claim_address(&key, desired, &facts, ACQUIRE_TIMEOUT).await;
-        }
-        let (address, existing) =
-            self.ipam.allocate(&key, family, None, &facts, ACQUIRE_TIMEOUT).await?;
-        if !existing {
-            tracing::info!(%address, "own overlay address");
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -42,124 +42,6 @@ pub struct NetworkPolicy {
     pub(crate) feed: Option<Feed>,
 }
 
-/// Creates the feed of API objects to the policy engine, if there are both an API server and a
-/// policy engine.
-pub fn create_feed(engine: Option<&EngineHandle>, kube: Option<&Kube>) -> Option<Feed> {
-    Some(Feed::new(api_client(kube?), engine?))
-}
-
-/// Returns an API server client whose requests are counted in the agent's request statistics.
-fn api_client(kube: &Kube) -> ObservedClient {
-    let counter = kube.clone();
-    let count = move |verb, resource, outcome: Outcome<'_>| {
-        counter.count_request(verb, resource, &outcome.code());
-    };
-    ObservedClient::new(kube.client(), Arc::new(count))
-        .with_outage_end_signal(kube.outage_end_signal())
-}
-
-/// Watches the API server, if there is one. Never returns.
-pub(crate) async fn run(owner: Arc<NetworkPolicy>, kube: Kube) {
-    match &owner.feed {
-        Some(feed) => {
-            let cache = owner.policy_file().zip(owner.policy_cluster_id());
-            let node = kube.node_name().to_owned();
-            let members = Arc::clone(&owner);
-            let api = api_client(&kube)
-                .with_agent_count(move || members.consensus.ledger().members().count());
-            feed.clone().run(api, node, cache).await;
-        }
-        _ => std::future::pending().await,
-    }
-}
-
-/// Caches the watched objects on disk, so that the agent can start without the API server. Never
-/// returns.
-pub(crate) async fn write_cache(owner: Arc<NetworkPolicy>) {
-    match (&owner.feed, owner.policy_file()) {
-        (Some(feed), Some(path)) => {
-            let feed = feed.clone();
-            feed.run_cache_writer(path.into(), move || owner.policy_cluster_id()).await;
-        }
-        _ => std::future::pending().await,
-    }
-}
-
-/// Publishes policy problems as Events on the policies. All nodes see the same problems, so only
-/// the Raft leader publishes them.
-pub(crate) async fn publish_problems(owner: Arc<NetworkPolicy>, events: Emitter) {
-    let Some(engine) = &owner.policy else {
-        return std::future::pending().await;
-    };
-    let mut queues: BTreeMap<PolicyRef, (EventQueue, Instant)> = BTreeMap::new();
-    loop {
-        tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
-        if !owner.consensus.is_leader() {
-            queues.clear();
-            continue;
-        }
-        let problems = group_by_policy(engine.report().problems);
-        let now = Instant::now();
-        for policy in problems.keys() {
-            let (_, last) =
-                queues.entry(policy.clone()).or_insert_with(|| (EventQueue::default(), now));
-            *last = now;
-        }
-        queues.retain(|_, (_, last)| now.duration_since(*last) < RESOLVED_PROBLEM_TTL);
-        let mut done = Vec::new();
-        for (policy, (queue, _)) in &mut queues {
-            queue.set_repeat_interval(events.repeat_interval());
-            let conditions = problems.get(policy).map_or(&[][..], Vec::as_slice);
-            for event in queue.due(conditions, EVENT_DEBOUNCE, Instant::now()) {
-                match events.emit(&object_reference(policy), &event).await {
-                    // `NotFound` means that the policy was deleted with its namespace, so the Event
-                    // has no recipient.
-                    Ok(()) | Err(KubeError::NotFound(_)) => {
-                        queue.mark_delivered(&event, Instant::now());
-                        if !event.warning {
-                            done.push(policy.clone());
-                        }
-                    }
-                    Err(error) => tracing::debug!(%policy, "Event not delivered: {error}"),
-                }
-            }
-        }
-        queues.retain(|policy, _| !done.contains(policy));
-    }
-}
-
-fn group_by_policy(problems: Vec<Problem>) -> BTreeMap<PolicyRef, Vec<Condition>> {
-    let mut all: BTreeMap<PolicyRef, Vec<Condition>> = BTreeMap::new();
-    for problem in problems {
-        let condition = Condition::new(
-            Health::Degraded,
-            Reason::PolicyProblem,
-            format!("{}: {}", problem.field, problem.what),
-            problem.hint,
-        );
-        all.entry(problem.policy).or_default().push(condition);
-    }
-    all
-}
-
-fn object_reference(policy: &PolicyRef) -> ObjectReference {
-    let (version, kind) = match policy.kind {
-        PolicyKind::NetworkPolicy => ("networking.k8s.io/v1", "NetworkPolicy"),
-        PolicyKind::ClusterNetworkPolicy => {
-            ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy")
-        }
-    };
-    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    ObjectReference {
-        api_version: Some(version.to_owned()),
-        kind: Some(kind.to_owned()),
-        namespace: non_empty(&policy.namespace),
-        name: non_empty(&policy.name),
-        uid: non_empty(&policy.uid),
-        ..ObjectReference::default()
-    }
-}
-
 impl NetworkPolicy {
     fn policy_file(&self) -> Option<PathBuf> {
         self.feed.as_ref().map(|_| self.config.state_dir.join(CACHE_FILE))
@@ -182,6 +64,7 @@ impl NetworkPolicy {
         self.feed.as_ref().map(Feed::status).unwrap_or_default()
     }
 
+    /// Returns the status of the engine and the feed, or `None` if this node enforces no policy.
     pub fn policy_status(&self) -> Option<PolicyStatus> {
         let feed = self.feed_status();
         // Query the engine after the feed, so that `busy` covers everything that the feed has
@@ -195,6 +78,7 @@ impl NetworkPolicy {
         })
     }
 
+    /// Returns the conditions about the API objects that the feed watches.
     pub fn feed_conditions(&self) -> Vec<Condition> {
         let foreign_pods = |feed: &Feed| feed.foreign_pods(self.consensus.ledger().ranges());
         let foreign_pods = self.feed.as_ref().and_then(foreign_pods);
@@ -243,6 +127,124 @@ impl NetworkPolicy {
         let view = self.mesh.view();
         view.members.get(&block.owner).is_some_and(|member| has_address(member, address))
             || block.owner == self.me && self.dataplane.addresses().contains(&address)
+    }
+
+    /// Watches the API server, if there is one. Never returns.
+    pub(crate) async fn run(self: Arc<Self>, kube: Kube) {
+        match &self.feed {
+            Some(feed) => {
+                let cache = self.policy_file().zip(self.policy_cluster_id());
+                let node = kube.node_name().to_owned();
+                let members = Arc::clone(&self);
+                let api = api_client(&kube)
+                    .with_agent_count(move || members.consensus.ledger().members().count());
+                feed.clone().run(api, node, cache).await;
+            }
+            _ => std::future::pending().await,
+        }
+    }
+
+    /// Caches the watched objects on disk, so that the agent can start without the API server.
+    /// Never returns.
+    pub(crate) async fn write_cache(self: Arc<Self>) {
+        match (&self.feed, self.policy_file()) {
+            (Some(feed), Some(path)) => {
+                let feed = feed.clone();
+                feed.run_cache_writer(path.into(), move || self.policy_cluster_id()).await;
+            }
+            _ => std::future::pending().await,
+        }
+    }
+
+    /// Publishes policy problems as Events on the policies. All nodes see the same problems, so
+    /// only the Raft leader publishes them.
+    pub(crate) async fn publish_problems(self: Arc<Self>, events: Emitter) {
+        let Some(engine) = &self.policy else {
+            return std::future::pending().await;
+        };
+        let mut queues: BTreeMap<PolicyRef, (EventQueue, Instant)> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
+            if !self.consensus.is_leader() {
+                queues.clear();
+                continue;
+            }
+            let problems = group_by_policy(engine.report().problems);
+            let now = Instant::now();
+            for policy in problems.keys() {
+                let (_, last) =
+                    queues.entry(policy.clone()).or_insert_with(|| (EventQueue::default(), now));
+                *last = now;
+            }
+            queues.retain(|_, (_, last)| now.duration_since(*last) < RESOLVED_PROBLEM_TTL);
+            let mut done = Vec::new();
+            for (policy, (queue, _)) in &mut queues {
+                queue.set_repeat_interval(events.repeat_interval());
+                let conditions = problems.get(policy).map_or(&[][..], Vec::as_slice);
+                for event in queue.due(conditions, EVENT_DEBOUNCE, Instant::now()) {
+                    match events.emit(&object_reference(policy), &event).await {
+                        // `NotFound` means that the policy was deleted with its namespace, so the
+                        // Event has no recipient.
+                        Ok(()) | Err(KubeError::NotFound(_)) => {
+                            queue.mark_delivered(&event, Instant::now());
+                            if !event.warning {
+                                done.push(policy.clone());
+                            }
+                        }
+                        Err(error) => tracing::debug!(%policy, "Event not delivered: {error}"),
+                    }
+                }
+            }
+            queues.retain(|policy, _| !done.contains(policy));
+        }
+    }
+}
+
+/// Creates the feed of API objects to the policy engine, if there are both an API server and a
+/// policy engine.
+pub fn create_feed(engine: Option<&EngineHandle>, kube: Option<&Kube>) -> Option<Feed> {
+    Some(Feed::new(api_client(kube?), engine?))
+}
+
+/// Returns an API server client whose requests are counted in the agent's request statistics.
+fn api_client(kube: &Kube) -> ObservedClient {
+    let counter = kube.clone();
+    let count = move |verb, resource, outcome: Outcome<'_>| {
+        counter.count_request(verb, resource, &outcome.code());
+    };
+    ObservedClient::new(kube.client(), Arc::new(count))
+        .with_outage_end_signal(kube.outage_end_signal())
+}
+
+fn group_by_policy(problems: Vec<Problem>) -> BTreeMap<PolicyRef, Vec<Condition>> {
+    let mut all: BTreeMap<PolicyRef, Vec<Condition>> = BTreeMap::new();
+    for problem in problems {
+        let condition = Condition::new(
+            Health::Degraded,
+            Reason::PolicyProblem,
+            format!("{}: {}", problem.field, problem.what),
+            problem.hint,
+        );
+        all.entry(problem.policy).or_default().push(condition);
+    }
+    all
+}
+
+fn object_reference(policy: &PolicyRef) -> ObjectReference {
+    let (version, kind) = match policy.kind {
+        PolicyKind::NetworkPolicy => ("networking.k8s.io/v1", "NetworkPolicy"),
+        PolicyKind::ClusterNetworkPolicy => {
+            ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy")
+        }
+    };
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    ObjectReference {
+        api_version: Some(version.to_owned()),
+        kind: Some(kind.to_owned()),
+        namespace: non_empty(&policy.namespace),
+        name: non_empty(&policy.name),
+        uid: non_empty(&policy.uid),
+        ..ObjectReference::default()
     }
 }
 

@@ -134,7 +134,7 @@ impl IntentPublisher {
 
     /// Publishes changes of the leases that no request has published itself. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
-        let settle = async {
+        let settling_end = async {
             let mut is_settling = true;
             while is_settling {
                 tokio::time::sleep(SETTLING_PUBLISH_INTERVAL).await;
@@ -153,6 +153,6 @@ impl IntentPublisher {
                 }
             }
         };
-        tokio::join!(settle, follow_leases);
+        tokio::join!(settling_end, follow_leases);
     }
 }

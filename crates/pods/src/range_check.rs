@@ -10,7 +10,10 @@ use weft_proto::ledger::format_ranges;
 
 use crate::foreign_addresses;
 
-/// Like [`check_overlaps`], for a node whose pods weft migrates from `predecessor`.
+/// Fails if the pod CIDR overlaps another network on this host, or contains the address of a host
+/// that this node needs. The network of `predecessor`, whose pods weft migrates, does not count. A
+/// node that has already run in a cluster starts anyway: its cluster has no other range, and the
+/// data plane reports the conflict.
 pub fn check_overlaps_with_predecessor(
     config: &Config,
     predecessor: Option<&Predecessor>,
@@ -26,9 +29,9 @@ pub fn check_overlaps_with_predecessor(
     ensure_no_overlaps(config, &found, "")
 }
 
-/// Like [`check_overlaps`], for the hosts that this node has connections to. The node may not need
-/// all of them, so they only count if it may bootstrap a cluster with a range that the operator did
-/// not choose.
+/// Like [`check_overlaps_with_predecessor`], for the hosts that this node has connections to. The
+/// node may not need all of them, so they only count if it may bootstrap a cluster with a range
+/// that the operator did not choose.
 pub fn check_connections(config: &Config) -> Result<()> {
     if has_raft_log(&config.state_dir) {
         return Ok(());

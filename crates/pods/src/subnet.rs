@@ -61,8 +61,8 @@ impl AddressClaims {
         if id == "_" {
             return self.ipam.allocate_anonymous(family, within, timeout).await;
         }
-        let (key, facts) = (http_key(id), LeaseMetadata::default());
-        let result = self.ipam.allocate(&key, family, within, &facts, timeout).await;
+        let (key, metadata) = (http_key(id), LeaseMetadata::default());
+        let result = self.ipam.allocate(&key, family, within, &metadata, timeout).await;
         result.map(|(address, _)| address)
     }
 
@@ -143,9 +143,9 @@ impl AddressClaims {
 mod tests {
     use weft_proto::id::ClusterId;
     use weft_proto::ledger::Op;
+    use weft_testkit::ledger::ledger_of;
 
     use super::*;
-    use weft_testkit::ledger::ledger_of;
 
     #[test]
     fn the_last_addresses_of_a_block_are_requested_first() {

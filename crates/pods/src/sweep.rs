@@ -43,6 +43,144 @@ pub struct Sweeper {
     pub(crate) conditions: Arc<Conditions>,
 }
 
+impl Sweeper {
+    /// Recovers the leases of an earlier agent run from the records of missed CNI DELs and the
+    /// aliases of existing interfaces. The aliases are read even if the lease store looks intact: a
+    /// store truncated at a line boundary also does, and an address in use could then be allocated
+    /// twice.
+    pub async fn recover(&self, journal: &JournalContents) -> anyhow::Result<()> {
+        let released = self.process_release_records(&mut LogSampler::default());
+        let is_released = |key: &AttachmentKey| {
+            released.contains(key) || (journal.intact && journal.released.contains(key))
+        };
+        let mut adopted = 0;
+        for pod in self.dataplane.wired_pods().await? {
+            if !is_released(&pod.alias.key) && self.ipam.lease(&pod.alias.key).is_none() {
+                self.adopt(&pod)?;
+                adopted += 1;
+            }
+        }
+        if journal.intact && adopted > 0 {
+            tracing::error!(adopted, "lease store incomplete; leases were rebuilt from the kernel");
+        }
+        if !journal.intact {
+            self.ipam.finish_rebuild()?;
+        }
+
+        Ok(())
+    }
+
+    fn adopt(&self, pod: &WiredPod) -> Result<(), BackendError> {
+        let metadata = LeaseMetadata {
+            pod: pod.alias.pod.clone(),
+            uid: pod.alias.uid.clone(),
+            host_ifname: pod.host_ifname.clone(),
+            port_mappings: Vec::new(),
+            network: None,
+        };
+        match self.ipam.adopt(&pod.alias.key, &pod.alias.addresses, &metadata) {
+            Ok(()) => {
+                tracing::info!(attachment = %pod.alias.key, "lease rebuilt from its interface");
+            }
+            // Fail the startup: if the lease is not on disk, its address could be allocated again.
+            Err(e @ BackendError::Internal(_)) => return Err(e),
+            Err(e) => tracing::error!(attachment = %pod.alias.key, "cannot rebuild its lease: {e}"),
+        }
+        Ok(())
+    }
+
+    /// Every ten seconds: restores files that were removed or could not be written, updates the
+    /// heartbeat file, processes release records, and frees leases whose interface is gone.
+    pub(crate) async fn run(self: Arc<Self>, token: Token) {
+        let mut sampler = LogSampler::default();
+        loop {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            let problem = restore_files(&self.config, &token, &self.ipam);
+            let problem = problem.or_else(|| disk_space::check_run_dir(&self.config.run_dir));
+            for reason in [Reason::RunDirRemoved, Reason::RunDirUnwritable] {
+                let found = problem.clone().filter(|found| found.reason == reason);
+                self.conditions.set(reason, found);
+            }
+            if self.ipam.gate() == AllocationGate::Open {
+                // If this write fails, the next startup is merely more cautious.
+                let _ = fs::write(self.config.run_dir.join(HEARTBEAT_FILE), "\n");
+            }
+            self.ipam.retry_writing();
+            self.process_release_records(&mut sampler);
+            let old = self.ipam.idle_attachments(LEASE_GRACE_PERIOD);
+            if !old.is_empty()
+                && let Ok(live) = live_attachments(&self.dataplane)
+                    .await
+                    .inspect_err(|e| tracing::warn!("lease sweep skipped: {e}"))
+            {
+                for key in old.iter().filter(|key| !live.contains(key)) {
+                    // A lease that was requested again after the interfaces were listed is kept.
+                    match self.ipam.release_if_idle(key, LEASE_GRACE_PERIOD) {
+                        Ok(true) => {
+                            tracing::info!(attachment = %key, "lease freed because its interface is gone");
+                        }
+                        Ok(false) => {}
+                        Err(e) => log_failure(&mut sampler, &e),
+                    }
+                }
+            }
+            self.reconcile_foreign_leases().await;
+        }
+    }
+
+    /// Frees the leases that the release records name, and returns their keys. The plugin writes
+    /// such a record when a DEL cannot reach the agent.
+    fn process_release_records(&self, sampler: &mut LogSampler) -> BTreeSet<AttachmentKey> {
+        let mut keys = BTreeSet::new();
+        let Ok(entries) = fs::read_dir(self.config.run_dir.join(names::RELEASED_DIR)) else {
+            return keys;
+        };
+        for path in entries.flatten().map(|e| e.path()) {
+            // A file with another extension is a record that is still being written.
+            if path.extension().is_none_or(|e| e != "json") {
+                continue;
+            }
+            let Some(key) = read_release_record(&path) else { continue };
+            // An ADD deletes the record before it calls the agent. If the record still exists while
+            // the attachment is locked, no ADD has completed since the DEL.
+            let Ok(_busy) = IpamService::lock_attachment(&self.ipam, &key) else { continue };
+            if !path.exists() {
+                continue;
+            }
+            match self.ipam.release(&key) {
+                Ok(_) => {
+                    tracing::info!(attachment = %key, "lease freed: its DEL arrived while the agent was down");
+                    let _ = fs::remove_file(&path);
+                    keys.insert(key);
+                }
+                Err(e) => log_failure(sampler, &e),
+            }
+        }
+        keys
+    }
+
+    /// Reclaims the addresses of leases outside this node's blocks if the ledger allows it.
+    /// Otherwise, raises a condition that lists the pods to restart.
+    async fn reconcile_foreign_leases(&self) {
+        let Some(lost) = reclaim_addresses(self.me, &self.ipam, self.ledger_client.as_ref()).await
+        else {
+            return;
+        };
+        let condition = (!lost.is_empty()).then(|| {
+            Condition::new(
+                Health::Degraded,
+                Reason::ForeignLease,
+                format!(
+                    "pods on this node use addresses that it no longer owns: {}",
+                    lost.join(", ")
+                ),
+                "restart these pods so that they get new addresses",
+            )
+        });
+        self.conditions.set(Reason::ForeignLease, condition);
+    }
+}
+
 /// Returns true unless this node is known to have been able to allocate addresses within the last
 /// `quarantine` period. Otherwise, the agent or the machine may have been down for longer.
 ///
@@ -63,33 +201,8 @@ pub fn was_down(run_dir: &Path, quarantine: Duration, intact: bool) -> bool {
     last.elapsed().unwrap_or_else(|e| e.duration()) > quarantine
 }
 
-/// Recovers the leases of an earlier agent run from the records of missed CNI DELs and the aliases
-/// of existing interfaces. The aliases are read even if the lease store looks intact: a store
-/// truncated at a line boundary also does, and an address in use could then be allocated twice.
-pub async fn recover(sweeper: &Sweeper, journal: &JournalContents) -> anyhow::Result<()> {
-    let released = process_release_records(sweeper, &mut LogSampler::default());
-    let is_released = |key: &AttachmentKey| {
-        released.contains(key) || (journal.intact && journal.released.contains(key))
-    };
-    let mut adopted = 0;
-    for pod in sweeper.dataplane.wired_pods().await? {
-        if !is_released(&pod.alias.key) && sweeper.ipam.lease(&pod.alias.key).is_none() {
-            adopt(sweeper, &pod)?;
-            adopted += 1;
-        }
-    }
-    if journal.intact && adopted > 0 {
-        tracing::error!(adopted, "lease store incomplete; leases were rebuilt from the kernel");
-    }
-    if !journal.intact {
-        sweeper.ipam.finish_rebuild()?;
-    }
-
-    Ok(())
-}
-
-/// Replaces container IDs with pod names in `HostPortConflict` conditions. The data plane knows only
-/// the IDs.
+/// Replaces container IDs with pod names in `HostPortConflict` conditions. The data plane knows
+/// only the IDs.
 pub fn name_conflicting_pods(ipam: &IpamService, conditions: &mut [Condition]) {
     for conflict in conditions.iter_mut().filter(|it| it.reason == Reason::HostPortConflict) {
         for lease in ipam.leases() {
@@ -98,62 +211,6 @@ pub fn name_conflicting_pods(ipam: &IpamService, conditions: &mut [Condition]) {
                 conflict.message = conflict.message.replace(&key, &format!(" pod {pod}"));
             }
         }
-    }
-}
-
-fn adopt(sweeper: &Sweeper, pod: &WiredPod) -> Result<(), BackendError> {
-    let facts = LeaseMetadata {
-        pod: pod.alias.pod.clone(),
-        uid: pod.alias.uid.clone(),
-        host_ifname: pod.host_ifname.clone(),
-        port_mappings: Vec::new(),
-        network: None,
-    };
-    match sweeper.ipam.adopt(&pod.alias.key, &pod.alias.addresses, &facts) {
-        Ok(()) => tracing::info!(attachment = %pod.alias.key, "lease rebuilt from its interface"),
-        // Fail the startup: if the lease is not on disk, its address could be allocated again.
-        Err(e @ BackendError::Internal(_)) => return Err(e),
-        Err(e) => tracing::error!(attachment = %pod.alias.key, "cannot rebuild its lease: {e}"),
-    }
-    Ok(())
-}
-
-/// Every ten seconds: restores files that were removed or could not be written, updates the
-/// heartbeat file, processes release records, and frees leases whose interface is gone.
-pub(crate) async fn run(sweeper: Arc<Sweeper>, token: Token) {
-    let mut sampler = LogSampler::default();
-    loop {
-        tokio::time::sleep(Duration::from_secs(10)).await;
-        let problem = restore_files(&sweeper.config, &token, &sweeper.ipam);
-        let problem = problem.or_else(|| disk_space::check_run_dir(&sweeper.config.run_dir));
-        for reason in [Reason::RunDirRemoved, Reason::RunDirUnwritable] {
-            let found = problem.clone().filter(|found| found.reason == reason);
-            sweeper.conditions.set(reason, found);
-        }
-        if sweeper.ipam.gate() == AllocationGate::Open {
-            // If this write fails, the next startup is merely more cautious.
-            let _ = fs::write(sweeper.config.run_dir.join(HEARTBEAT_FILE), "\n");
-        }
-        sweeper.ipam.retry_writing();
-        process_release_records(&sweeper, &mut sampler);
-        let old = sweeper.ipam.idle_attachments(LEASE_GRACE_PERIOD);
-        if !old.is_empty()
-            && let Ok(live) = live_attachments(&sweeper.dataplane)
-                .await
-                .inspect_err(|e| tracing::warn!("lease sweep skipped: {e}"))
-        {
-            for key in old.iter().filter(|key| !live.contains(key)) {
-                // A lease that was requested again after the interfaces were listed is kept.
-                match sweeper.ipam.release_if_idle(key, LEASE_GRACE_PERIOD) {
-                    Ok(true) => {
-                        tracing::info!(attachment = %key, "lease freed because its interface is gone");
-                    }
-                    Ok(false) => {}
-                    Err(e) => log_failure(&mut sampler, &e),
-                }
-            }
-        }
-        sweeper.reconcile_foreign_leases().await;
     }
 }
 
@@ -225,37 +282,6 @@ fn log_failure(sampler: &mut LogSampler, error: &BackendError) {
     }
 }
 
-/// Frees the leases that the release records name, and returns their keys. The plugin writes such a
-/// record when a DEL cannot reach the agent.
-fn process_release_records(sweeper: &Sweeper, sampler: &mut LogSampler) -> BTreeSet<AttachmentKey> {
-    let mut keys = BTreeSet::new();
-    let Ok(entries) = fs::read_dir(sweeper.config.run_dir.join(names::RELEASED_DIR)) else {
-        return keys;
-    };
-    for path in entries.flatten().map(|e| e.path()) {
-        // A file with another extension is a record that is still being written.
-        if path.extension().is_none_or(|e| e != "json") {
-            continue;
-        }
-        let Some(key) = read_release_record(&path) else { continue };
-        // An ADD deletes the record before it calls the agent. If the record still exists while the
-        // attachment is locked, no ADD has completed since the DEL.
-        let Ok(_busy) = IpamService::lock_attachment(&sweeper.ipam, &key) else { continue };
-        if !path.exists() {
-            continue;
-        }
-        match sweeper.ipam.release(&key) {
-            Ok(_) => {
-                tracing::info!(attachment = %key, "lease freed: its DEL arrived while the agent was down");
-                let _ = fs::remove_file(&path);
-                keys.insert(key);
-            }
-            Err(e) => log_failure(sampler, &e),
-        }
-    }
-    keys
-}
-
 /// Whether the address of a lease outside this node's blocks can be reclaimed.
 #[derive(Debug, PartialEq, Eq)]
 enum ClaimStatus {
@@ -282,29 +308,6 @@ fn claim_status(ledger: &Ledger, me: NodeId, address: IpAddr, now_ms: u64) -> Cl
             ClaimStatus::Lost("it is quarantined after the removal of another node".to_owned())
         }
         _ => ClaimStatus::Claimable,
-    }
-}
-
-impl Sweeper {
-    /// Reclaims the addresses of leases outside this node's blocks if the ledger allows it.
-    /// Otherwise, raises a condition that lists the pods to restart.
-    async fn reconcile_foreign_leases(&self) {
-        let Some(lost) = reclaim_addresses(self.me, &self.ipam, self.ledger_client.as_ref()).await
-        else {
-            return;
-        };
-        let condition = (!lost.is_empty()).then(|| {
-            Condition::new(
-                Health::Degraded,
-                Reason::ForeignLease,
-                format!(
-                    "pods on this node use addresses that it no longer owns: {}",
-                    lost.join(", ")
-                ),
-                "restart these pods so that they get new addresses",
-            )
-        });
-        self.conditions.set(Reason::ForeignLease, condition);
     }
 }
 
@@ -359,12 +362,13 @@ pub async fn reclaim_addresses(
 mod tests {
     use std::os::fd::AsRawFd;
 
-    use super::*;
     use weft_cluster::leases::journal::Journal;
     use weft_config::{Flags, MapEnv};
     use weft_proto::id::{ClusterId, RequestId};
     use weft_proto::ledger::Command;
     use weft_testkit::TempDir;
+
+    use super::*;
 
     #[test]
     fn files_are_restored_or_a_condition_is_raised() {

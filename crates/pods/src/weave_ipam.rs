@@ -87,9 +87,9 @@ impl AddressBackend for WeaveIpam {
         let id = id.to_owned();
         Box::pin(async move {
             self.check_releasable(&id, |_| true)?;
-            let (wired, others): (Vec<_>, Vec<_>) =
+            let (with_interface, others): (Vec<_>, Vec<_>) =
                 self.ipam.keys_of(&id).into_iter().partition(has_interface);
-            Ok(wired.len() + self.release_attachments(&others)?)
+            Ok(with_interface.len() + self.release_attachments(&others)?)
         })
     }
 

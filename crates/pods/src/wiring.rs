@@ -23,11 +23,11 @@ use weft_policy::feed::Feed;
 use crate::attachments::Attachments;
 use crate::claims::AddressClaims;
 use crate::leave::Leave;
-use crate::own_address::{self, OwnAddress};
-use crate::policy_feed::{self, NetworkPolicy};
+use crate::own_address::OwnAddress;
+use crate::policy_feed::NetworkPolicy;
 use crate::publisher::IntentPublisher;
 use crate::remote_pod_lookup;
-use crate::sweep::{self, Sweeper};
+use crate::sweep::Sweeper;
 use crate::weave_ipam::WeaveIpam;
 
 /// What the management of pods needs from the rest of the agent.
@@ -80,7 +80,7 @@ pub struct Pods {
 
 impl Pods {
     /// Creates all parts. Their tasks are added to `tasks`, which the caller starts after
-    /// [`sweep::recover`].
+    /// [`Sweeper::recover`].
     pub fn new(inputs: PodsInputs, tasks: &mut PendingTasks) -> Self {
         let PodsInputs {
             config,
@@ -120,7 +120,7 @@ impl Pods {
             ledger_client: ledger_client.clone(),
             publisher: publisher.clone(),
         });
-        tasks.add(own_address::maintain(OwnAddress {
+        let own_address = OwnAddress {
             config: config.clone(),
             me,
             consensus: consensus.clone(),
@@ -129,7 +129,8 @@ impl Pods {
             claims: claims.clone(),
             leave: leave.clone(),
             desired: inputs.desired_addresses,
-        }));
+        };
+        tasks.add(own_address.maintain());
 
         let sweeper = Arc::new(Sweeper {
             config: config.clone(),
@@ -139,7 +140,7 @@ impl Pods {
             conditions: conditions.clone(),
             ledger_client,
         });
-        tasks.add(sweep::run(sweeper.clone(), inputs.token));
+        tasks.add(sweeper.clone().run(inputs.token));
 
         let network_policy = Arc::new(NetworkPolicy {
             config: config.clone(),
@@ -152,9 +153,9 @@ impl Pods {
         });
         if let (Some(engine), Some((kube, events))) = (policy.clone(), inputs.kubernetes) {
             tasks.add(remote_pod_lookup::run(engine, mesh, consensus.clone(), ipam.clone()));
-            tasks.add(policy_feed::run(network_policy.clone(), kube));
-            tasks.add(policy_feed::write_cache(network_policy.clone()));
-            tasks.add(policy_feed::publish_problems(network_policy.clone(), events));
+            tasks.add(network_policy.clone().run(kube));
+            tasks.add(network_policy.clone().write_cache());
+            tasks.add(network_policy.clone().publish_problems(events));
         }
 
         let weave_ipam = Arc::new(WeaveIpam {

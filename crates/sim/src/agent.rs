@@ -1,4 +1,4 @@
-//! One run of an agent: the real components, wired together as in the agent's `daemon::start`.
+//! One run of an agent: the real components, wired together as in `agent/src/wiring.rs`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

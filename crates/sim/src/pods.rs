@@ -175,7 +175,7 @@ impl Node {
     }
 }
 
-/// Mirrors the agent's `daemon::backend`: leases an address, waits for the data plane, and
+/// Mirrors `Attachments` in `weft-pods`: leases an address, waits for the data plane, and
 /// responds.
 async fn attach(world: &World, agent: &Arc<Agent>, key: &AttachmentKey) -> Result<IpAddr, String> {
     let _guard = IpamService::lock_attachment(&agent.ipam, key).map_err(|e| e.to_string())?;

@@ -99,9 +99,9 @@ fn row(node: &NodeSummary) -> [String; 6] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use weft_proto::api::{Condition, Reason};
+
+    use super::*;
 
     fn node(name: &str, health: Health, conditions: Vec<Condition>) -> NodeSummary {
         NodeSummary {

@@ -1,4 +1,4 @@
-//! Aligns text in columns.
+//! Aligns the columns of a table for a terminal.
 
 use std::fmt::Write;
 

@@ -1,7 +1,7 @@
 //! Renders a node's [`weft_proto::api::Status`] for operators and monitoring systems.
 
 pub mod cluster;
-pub mod columns;
+mod columns;
 pub mod condition_docs;
 pub mod flows;
 pub mod metrics;
@@ -14,6 +14,7 @@ mod text;
 mod view;
 pub mod weave;
 
+pub use columns::format_columns;
 pub use view::View;
 
 #[cfg(test)]

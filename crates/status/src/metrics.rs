@@ -1,9 +1,5 @@
 //! Renders metrics in the Prometheus text format: `weft_*`, Weave Net's names as aliases, and
 //! process metrics.
-//!
-//! This does not use `prometheus-client`. That crate would replace only `MetricsWriter`, and a
-//! collector over `Status` would need as much code again. It also writes whole floats as `1.0`,
-//! whereas released agents write `1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

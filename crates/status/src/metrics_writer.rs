@@ -1,4 +1,8 @@
 //! Writes the Prometheus text format.
+//!
+//! This does not use `prometheus-client`. That crate would replace only `MetricsWriter`, and a
+//! collector over `Status` would need as much code again. It also writes whole floats as `1.0`,
+//! whereas released agents write `1`.
 
 use std::fmt::Write;
 

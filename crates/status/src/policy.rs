@@ -255,8 +255,9 @@ pub(crate) fn write_metrics(out: &mut MetricsWriter, policy: &PolicyStatus) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_testkit::sample;
+
+    use super::*;
 
     #[test]
     fn policy_status_is_rendered() {

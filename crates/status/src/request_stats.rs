@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Upper bounds of the latency histogram buckets, in seconds.
-pub const LATENCY_BUCKETS: [f64; 15] =
+pub(crate) const LATENCY_BUCKETS: [f64; 15] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 20.0];
 
 /// A latency histogram.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Histogram {
-    /// Cumulative count for each bound in [`LATENCY_BUCKETS`]. The last element is the total count.
+    /// Cumulative count for each bound in `LATENCY_BUCKETS`. The last element is the total count.
     pub cumulative: [u64; LATENCY_BUCKETS.len() + 1],
     /// Sum of all recorded durations.
     pub sum: Duration,

@@ -78,7 +78,7 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
 }
 
 /// Renders one condition: its reason, duration, message and hint.
-pub fn render_condition(condition: &Condition, view: View) -> String {
+pub(crate) fn render_condition(condition: &Condition, view: View) -> String {
     let mark = if condition.health == Health::Ok { "-" } else { "!" };
     let since = condition.since_s.map(|s| format!(" (for {})", format_age(s))).unwrap_or_default();
     let line =

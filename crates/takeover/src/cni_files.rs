@@ -9,12 +9,13 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use weft_config::Config;
 use weft_host::files;
-use weft_pods::cni::{self, InstallError, PRIORITY_CONFLIST, read_json};
+use weft_pods::cni::{self, InstallError, read_json};
 use weft_pods::conflist;
-use weft_pods::conflist::{CONFLIST, is_config_file};
+use weft_pods::conflist::{CONFLIST, PRIORITY_CONFLIST, is_config_file};
 use weft_pods::multus::{self, DefaultNetwork};
 
-use crate::{TakeoverRecord, chained};
+use crate::chained;
+use crate::record::TakeoverRecord;
 
 /// Suffix of the old network's disabled file. Runtimes ignore files with this suffix.
 const DISABLED_SUFFIX: &str = ".off";
@@ -36,6 +37,20 @@ pub(crate) fn multus_file(dir: &Path) -> Option<(PathBuf, Value)> {
     let path = dir.join(names(dir).first()?);
     let conf = read_json(&path);
     multus::entry(&conf).is_some().then_some((path, conf))
+}
+
+/// Carries over the configuration of the previous CNI plugin, and makes the runtime use weft for
+/// new pods. `text` is weft's CNI configuration.
+pub fn switch_cni_files(
+    config: &Config,
+    record: &TakeoverRecord,
+    text: &str,
+) -> Result<(), InstallError> {
+    carry_over_plugins(config, record, text)?;
+    // Install weft's file first, so that the runtime is never without a network.
+    cni::install_conflists(config, text)?;
+    activate_weft(config, record);
+    Ok(())
 }
 
 /// Adds the old network's chained plugins to weft's file in every directory.

@@ -8,14 +8,15 @@ use serde_json::Value;
 use weft_cluster::identity::node_key::has_raft_log;
 use weft_config::Config;
 use weft_dataplane::takeover::device_names;
-use weft_pods::cni::{self, PRIORITY_CONFLIST};
-use weft_pods::conflist::{CONFLIST, PLUGIN};
+use weft_pods::cni;
+use weft_pods::conflist::{CONFLIST, PLUGIN, PRIORITY_CONFLIST};
 use weft_pods::multus::{self, DefaultNetwork};
 
+use crate::chained;
 use crate::cni_files::{delegates_to, multus_file, names};
+use crate::kind::{FLANNEL_TUNNEL_PREFIX, WEAVE_PLUGIN};
 use crate::plan::Plan;
 use crate::survey::{self, Network};
-use crate::{chained, flannel, weave};
 
 /// Where `host-local` and flannel's plugin keep their state by default.
 const DEFAULT_DATA_DIRS: [(&str, &str); 3] = [
@@ -39,7 +40,7 @@ pub(crate) fn find_network(config: &Config) -> Option<(&Path, Network)> {
 /// counts only if no CNI configuration names a network.
 pub fn uses_weave_net(config: &Config) -> bool {
     match find_network(config) {
-        Some((_, network)) => network.plugin == weave::PLUGIN,
+        Some((_, network)) => network.plugin == WEAVE_PLUGIN,
         None => device_names().is_ok_and(|names| names.iter().any(|name| name == "weave")),
     }
 }
@@ -52,10 +53,10 @@ pub(crate) fn find_unconfigured_network(config: &Config) -> Result<Option<(&'sta
         return Ok(None);
     }
     let found = device_names()?.into_iter().find_map(|device| match device.as_str() {
-        "weave" => Some((weave::PLUGIN, device)),
+        "weave" => Some((WEAVE_PLUGIN, device)),
         // The default networks of containerd and CRI-O use this name too.
         "cni0" if files.is_empty() => Some(("flannel", device)),
-        name if name.starts_with(flannel::TUNNEL_PREFIX) => Some(("flannel", device)),
+        name if name.starts_with(FLANNEL_TUNNEL_PREFIX) => Some(("flannel", device)),
         _ => None,
     });
     let Some((plugin, device)) = found else { return Ok(None) };

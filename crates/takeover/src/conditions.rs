@@ -4,8 +4,13 @@ use ipnet::IpNet;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::plan::Plan;
+use crate::record::TakeoverRecord;
 use crate::survey::Network;
-use crate::{Blocked, TakeoverRecord};
+
+/// An error that blocks startup. The condition tells the operator what to do.
+#[derive(Debug, thiserror::Error)]
+#[error("{}; {}", .0.message, .0.hint)]
+pub struct Blocked(pub Condition);
 
 pub(crate) fn migrated(record: &TakeoverRecord) -> Condition {
     Condition::new(

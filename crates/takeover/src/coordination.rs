@@ -30,8 +30,9 @@ use weft_proto::wire::v1::{Failure, TakeoverAction, TakeoverQuery, TakeoverReply
 
 use crate::mode::{self, NodeState, Step, configured_mode, decide, load_request};
 use crate::probes::{self, paths, tunnel_port};
+use crate::record::read_record;
 use crate::report::{NodeSurvey, inspect_with_adopted, name_of};
-use crate::{old_agent, read_record};
+use crate::{interfaces, old_agent};
 
 /// Timeout for one node's response to a migration request or progress query. That node may have to
 /// query the old network's agent, all of its pods, and other nodes.
@@ -88,7 +89,7 @@ pub async fn collect_progress(
     if let (Some(name), true) = (name, nodes.is_empty()) {
         return Err(BackendError::NotFound(format!("no agent of a node `{name}` is known here")));
     }
-    super::interfaces::flag_duplicate_subnets(&mut nodes);
+    interfaces::flag_duplicate_subnets(&mut nodes);
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(nodes)
 }

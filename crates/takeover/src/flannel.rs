@@ -9,10 +9,9 @@ use ipnet::IpNet;
 use weft_config::Config;
 use weft_dataplane::takeover::{device_names, has_ipsec_for};
 
-use crate::plan::{NetworkKind, Plan, REPLACE_HINT};
+use crate::kind::NetworkKind;
+use crate::plan::{Plan, REPLACE_HINT};
 
-/// Name prefix of flannel's tunnel interfaces.
-pub(crate) const TUNNEL_PREFIX: &str = "flannel";
 /// Interface names of the backends that weft cannot migrate from, with the backend's name.
 const UNSUPPORTED_BACKENDS: [(&str, &str); 4] = [
     ("flannel-wg", "wireguard"),

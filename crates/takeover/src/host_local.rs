@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use weft_config::Config;
+use weft_pods::cni::read_json;
 use weft_proto::attachment::{Alias, AttachmentKey};
 
-use crate::TakeoverRecord;
 use crate::cache::{self, CachedAttachment};
-use crate::plan::NetworkKind;
+use crate::kind::NetworkKind;
+use crate::record::TakeoverRecord;
 
 /// Number of free addresses at the end of the node's subnet that are left to pods that the previous
 /// CNI plugin still starts after the migration.
@@ -26,8 +27,8 @@ const PENDING_ADD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes `host-local` continue near the end of the node's subnet.
 ///
-/// The old plugin may still start a pod after the takeover. It does not know weft's leases, and both
-/// would otherwise assign the lowest free address.
+/// The old plugin may still start a pod after the takeover. It does not know weft's leases, and
+/// both would otherwise assign the lowest free address.
 pub(crate) fn move_cursor(config: &Config, record: &TakeoverRecord) -> std::io::Result<()> {
     let Some(dir) = reservations_dir(&config.cni_cache_dir, &record.name) else { return Ok(()) };
     let _lock = lock(&dir)?;
@@ -67,7 +68,7 @@ pub(crate) fn pending(
 pub(crate) fn flannel_sets_ip_masq(config: &Config) -> bool {
     let mut files =
         fs::read_dir(config.cni_cache_dir.join("flannel")).into_iter().flatten().flatten();
-    files.any(|file| super::cni::read_json(&file.path())["ipMasq"].is_boolean())
+    files.any(|file| read_json(&file.path())["ipMasq"].is_boolean())
 }
 
 /// Takes the lock that `host-local` holds while it changes `dir`.

@@ -1,4 +1,5 @@
-//! Checks flannel's interfaces: its uplink must be weft's, and its subnet must be this node's alone.
+//! Checks flannel's interfaces: its uplink must be weft's, and its subnet must be this node's
+//! alone.
 
 use anyhow::Result;
 use ipnet::IpNet;

@@ -1,20 +1,23 @@
 //! Keeps the old network's masquerading behavior, unless weft's own settings say otherwise.
 
-use std::net::IpAddr;
-
 use anyhow::{Context, Result};
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use weft_config::{Config, Source};
-use weft_dataplane::takeover::EgressNat;
 use weft_host::files;
-use weft_proto::Family;
-
-use crate::plan::{Masquerading, Plan};
 
 /// File in `STATE_DIR` that stores the masquerading behavior kept from the previous CNI plugin. It
 /// outlives `--finish`, and `--undo` removes it.
 const MASQUERADE_FILE: &str = "takeover-masquerade.json";
 const VARIABLES: [&str; 2] = ["MASQUERADE", "NO_MASQUERADE_CIDRS"];
+
+/// Which egress traffic of pods is masqueraded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Masquerading {
+    pub(crate) enabled: bool,
+    /// Destinations that see the pod's own address.
+    except: Vec<IpNet>,
+}
 
 impl Default for Masquerading {
     fn default() -> Self {
@@ -24,7 +27,7 @@ impl Default for Masquerading {
 
 impl Masquerading {
     /// Builds the simplest settings that exempt these destinations, for pods in `pod_cidrs`.
-    fn exempting(destinations: &[IpNet], pod_cidrs: &[IpNet]) -> Self {
+    pub(crate) fn exempting(destinations: &[IpNet], pod_cidrs: &[IpNet]) -> Self {
         let mut except = IpNet::aggregate(&destinations.to_vec());
         let covers =
             |pods: &IpNet| except.iter().any(|it| it.prefix_len() == 0 && it.contains(pods));
@@ -38,7 +41,7 @@ impl Masquerading {
         Self { enabled: true, except }
     }
 
-    fn configured(config: &Config) -> Self {
+    pub(crate) fn configured(config: &Config) -> Self {
         if config.masquerade {
             Self::exempting(&config.no_masquerade_cidrs, &config.ranges)
         } else {
@@ -51,7 +54,7 @@ impl Masquerading {
     }
 
     /// Returns the environment variable that gives this behavior, as `NAME=value`.
-    fn setting(&self) -> String {
+    pub(crate) fn setting(&self) -> String {
         match (self.enabled, self.except.is_empty()) {
             (false, _) => "MASQUERADE=off".to_owned(),
             (true, true) => "MASQUERADE=on".to_owned(),
@@ -59,7 +62,7 @@ impl Masquerading {
         }
     }
 
-    fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match (self.enabled, self.except.is_empty()) {
             (false, _) => "does not masquerade egress traffic".to_owned(),
             (true, true) => "masquerades all egress traffic".to_owned(),
@@ -69,55 +72,10 @@ impl Masquerading {
 }
 
 /// Returns true if the operator has set one of the masquerading variables.
-fn is_configured(config: &Config) -> bool {
+pub(crate) fn is_configured(config: &Config) -> bool {
     config.values.iter().any(|value| {
         VARIABLES.contains(&value.name) && matches!(value.source, Source::Env(_) | Source::Flag(_))
     })
-}
-
-/// Reads how the node masquerades its pods, and adds the result to the plan.
-///
-/// `expected` says that the old network is set up to masquerade. Its rules may be missing all the
-/// same, because flannel removes them when it exits, and the bridge plugin adds them per pod.
-pub(crate) fn examine(config: &Config, expected: bool, plan: &mut Plan) -> Result<()> {
-    let mut exempt = Vec::new();
-    let (mut has_explicit_exemptions, mut has_other_exemptions) = (false, false);
-    for gateway in &plan.gateways {
-        let family = Family::of_net(gateway);
-        let addresses = plan.pods.iter().flat_map(|pod| &pod.alias.addresses).copied();
-        let pod = addresses.chain(gateway.hosts().nth(2)).find(|ip: &IpAddr| gateway.contains(ip));
-        let rules = EgressNat::read(pod.unwrap_or(gateway.addr()))?;
-        exempt.extend(rules.exempt(family));
-        has_explicit_exemptions |= rules.has_explicit_exemptions;
-        has_other_exemptions |= rules.has_other_exemptions;
-    }
-    let mut found = Masquerading::exempting(&exempt, &config.ranges);
-    found.enabled |= expected && !has_explicit_exemptions;
-    if has_other_exemptions && found.enabled {
-        plan.notes.push(
-            "a NAT postrouting rule accepts or SNATs traffic by interface, port or IP set, and weft's \
-             masquerading ignores it: if that rule is meant for pods, list its destinations in \
-             NO_MASQUERADE_CIDRS"
-                .to_owned(),
-        );
-    }
-    let (behavior, setting) = (found.describe(), found.setting());
-    if !is_configured(config) {
-        if found != Masquerading::default() {
-            plan.notes.push(format!(
-                "the old network {behavior}, and weft keeps that on this node; set {setting} so that \
-                 nodes added later do the same"
-            ));
-            plan.masquerading = Some(found);
-        }
-    } else if found != Masquerading::configured(config) {
-        plan.notes.push(format!(
-            "the old network {behavior}, but weft is configured differently and {}; {setting} alone \
-             keeps the old behavior",
-            Masquerading::configured(config).describe()
-        ));
-    }
-    Ok(())
 }
 
 /// Stores the previous CNI plugin's masquerading behavior for weft to keep, or removes the stored
@@ -132,7 +90,8 @@ pub(crate) fn store(config: &Config, kept: Option<&Masquerading>) -> Result<()> 
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Applies the behavior that a takeover has stored, unless the operator has configured masquerading.
+/// Applies the behavior that a takeover has stored, unless the operator has configured
+/// masquerading.
 pub fn apply_stored(config: &mut Config) {
     if is_configured(config) {
         return;

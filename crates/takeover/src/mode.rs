@@ -117,11 +117,11 @@ pub fn mode_name(desired: Takeover) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use Takeover::{Finish, Off, On, Undo, Wait};
-
-    use super::*;
     use weft_config::{Flags, MapEnv};
     use weft_testkit::TempDir;
+
+    use super::*;
+    use Takeover::{Finish, Off, On, Undo, Wait};
 
     fn state(now: Takeover, next: Takeover, stage: Stage) -> NodeState<'static> {
         NodeState {

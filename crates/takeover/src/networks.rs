@@ -1,65 +1,21 @@
-//! The CNI plugins that weft can migrate from, and how they differ.
+//! Dispatches the steps of a migration that depend on the previous CNI plugin.
 
 use std::net::IpAddr;
 
 use anyhow::Result;
 use ipnet::IpNet;
-use serde_json::Value;
 use weft_config::Config;
-use weft_dataplane::takeover::{Layout, Predecessor, Wiring, read_pod_macs};
+use weft_dataplane::takeover::{Layout, read_pod_macs};
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::names::host_ifname;
 
 use crate::cache::CachedAttachment;
-use crate::plan::{NetworkKind, Plan};
-use crate::{TakeoverRecord, flannel, host_local, weave};
+use crate::kind::NetworkKind;
+use crate::plan::Plan;
+use crate::record::TakeoverRecord;
+use crate::{flannel, host_local, weave};
 
 impl NetworkKind {
-    /// Identifies the previous CNI plugin by the `type` in its network configuration.
-    pub(crate) fn from_plugin(plugin: &str) -> Option<Self> {
-        match plugin {
-            "flannel" => Some(Self::Flannel),
-            "calico" => Some(Self::Canal),
-            weave::PLUGIN => Some(Self::Weave),
-            _ => None,
-        }
-    }
-
-    /// Returns the pods' bridge according to the plugin's configuration, or an empty string if they
-    /// are routed. Returns `None` for a nonstandard setup.
-    pub(crate) fn bridge(self, plugin: &Value) -> Option<String> {
-        let (configured, default) = match self {
-            Self::Flannel => (&plugin["delegate"]["bridge"], "cni0"),
-            Self::Canal => return (plugin["ipam"]["type"] == "host-local").then(String::new),
-            Self::Weave if plugin["ipam"]["type"].is_string() => return None,
-            Self::Weave => (&plugin["bridge"], "weave"),
-        };
-        Some(configured.as_str().unwrap_or(default).to_owned())
-    }
-
-    pub(crate) fn predecessor(self, bridge: &str, gateways: &[IpNet]) -> Predecessor {
-        let subnets = gateways.iter().map(IpNet::trunc).collect();
-        let (wiring, tunnels, subnets) = match self {
-            Self::Flannel => (Wiring::Bridge(bridge.to_owned()), flannel::TUNNEL_PREFIX, subnets),
-            Self::Canal => (Wiring::Routed("cali".to_owned()), flannel::TUNNEL_PREFIX, subnets),
-            Self::Weave => {
-                (Wiring::SharedBridge(bridge.to_owned()), weave::TUNNEL_PREFIX, Vec::new())
-            }
-        };
-        Predecessor { wiring, tunnel_prefix: tunnels.to_owned(), subnets }
-    }
-
-    /// Reads the previous CNI plugin's interface layout on this node, or as much of it as is known
-    /// before the first pod.
-    pub(crate) fn read_layout(self, bridge: &str) -> Result<Layout> {
-        let predecessor = self.predecessor(bridge, &[]);
-        let mut layout = predecessor.read_layout()?;
-        if layout.gateways.is_empty() && self != Self::Weave {
-            layout.gateways = predecessor.gateways_from_tunnels()?;
-        }
-        Ok(layout)
-    }
-
     /// Fills in the host-side veth and the MAC address of each pod, and drops pods without an
     /// interface.
     pub(crate) fn resolve_interfaces(
@@ -99,12 +55,6 @@ impl NetworkKind {
             Self::Flannel | Self::Canal => Ok(()),
             Self::Weave => weave::reserve(gateway, parts),
         }
-    }
-
-    /// Returns true if the old network's agents hold this port on every node until they are
-    /// removed.
-    pub(crate) fn may_use_port(self, port: u16) -> bool {
-        self == Self::Weave && weave::PORTS.contains(&port)
     }
 
     /// Returns true if the old network's agent responds on its local port. flannel has no such

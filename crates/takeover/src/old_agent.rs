@@ -13,8 +13,8 @@ use weft_kube::host_pods::{Container, HostPod};
 use weft_kube::{Kube, KubeError};
 use weft_proto::api::takeover::OldAgent;
 
-use crate::TakeoverRecord;
-use crate::plan::NetworkKind;
+use crate::kind::NetworkKind;
+use crate::record::TakeoverRecord;
 
 const API_TIMEOUT: Duration = Duration::from_secs(3);
 /// The Node annotation in which k3s records its command line and configuration file.
@@ -124,7 +124,8 @@ fn evaluate_canary(canary: Canary, age: Option<Duration>, on_k3s: bool) -> Optio
     }
 }
 
-/// Recognizes flanneld and Weave Net's router by image or command, whatever the registry and version.
+/// Recognizes flanneld and Weave Net's router by image or command, whatever the registry and
+/// version.
 fn is_old_agent(container: &Container) -> bool {
     let image = container.image.rsplit('/').next().unwrap_or_default();
     let image = image.split([':', '@']).next().unwrap_or_default();

@@ -1,34 +1,15 @@
-//! The plan for migrating one node.
+//! What a takeover would do on this node, and what prevents it.
 
 use ipnet::IpNet;
-use serde::Deserialize;
-use serde::Serialize;
 use weft_proto::api::PortMapping;
 use weft_proto::attachment::Alias;
 
-/// A CNI plugin that weft can migrate from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NetworkKind {
-    /// Each node has its own subnet of the pod CIDR, and a bridge for it.
-    Flannel,
-    /// flannel's subnets and tunnels, with pods attached by Calico's plugin.
-    Canal,
-    /// One virtual bridge that spans all nodes, and an agent that forwards packets between them.
-    /// That agent keeps running until all nodes have migrated.
-    Weave,
-}
+use crate::masquerade::Masquerading;
 
 /// The advice for cases in which a live migration is not possible.
 pub(crate) const REPLACE_HINT: &str = "replace that network and recreate all its pods instead";
 
-/// A pod as weft will record it, with its host ports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Pod {
-    pub(crate) alias: Alias,
-    pub(crate) port_mappings: Vec<PortMapping>,
-}
-
-/// What a takeover would do on this node.
+/// The result of a survey of this node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     /// The node's own address in each pod subnet, with the subnet's prefix length. One per family,
@@ -47,10 +28,9 @@ pub(crate) struct Plan {
     pub(crate) masquerading: Option<Masquerading>,
 }
 
-/// Which egress traffic of pods is masqueraded.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Masquerading {
-    pub(crate) enabled: bool,
-    /// Destinations that see the pod's own address.
-    pub(crate) except: Vec<IpNet>,
+/// A pod as weft will record it, with its host ports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Pod {
+    pub(crate) alias: Alias,
+    pub(crate) port_mappings: Vec<PortMapping>,
 }

@@ -11,8 +11,9 @@ use weft_proto::api::Stage;
 use weft_proto::attachment::Alias;
 
 use crate::cni_survey::{find_network, find_unconfigured_network};
+use crate::examine::{UNSUPPORTED, examine, survey_remaining};
 use crate::plan::Plan;
-use crate::{UNSUPPORTED, examine, read_record};
+use crate::record::read_record;
 
 /// The current migration state of this node.
 #[derive(Debug, Default)]
@@ -35,7 +36,7 @@ pub(crate) struct NodeSurvey {
 pub(crate) fn inspect_node(config: &Config) -> Result<NodeSurvey> {
     let blocked = |obstacle: String| Plan { obstacles: vec![obstacle], ..Plan::default() };
     let (stage, plugin, plan) = if let Some(record) = read_record(config) {
-        let (plan, subnets) = (record.survey(config)?, record.predecessor().subnets);
+        let (plan, subnets) = (survey_remaining(config, &record)?, record.predecessor().subnets);
         (Stage::Over, record.plugin, Plan { subnets, notes: record.notes, ..plan })
     } else if let Some((dir, network)) = find_network(config) {
         let plan = match network.supported() {

@@ -10,10 +10,15 @@ use weft_proto::ledger::format_ranges;
 use weft_proto::names::host_ifname;
 
 use crate::cache::CachedAttachment;
-use crate::plan::{NetworkKind, Plan, Pod, REPLACE_HINT};
+use crate::kind::NetworkKind;
+use crate::plan::{Plan, Pod, REPLACE_HINT};
 
 /// Maximum number of interfaces named in a message. The rest are counted.
 const MAX_LISTED_DEVICES: usize = 5;
+
+/// Cluster-wide CNI plugins whose pods weft cannot take over. A machine may also have unrelated
+/// networks, such as podman's, which do not interfere.
+const UNSUPPORTED_PLUGINS: [&str; 4] = ["antrea", "cilium-cni", "kube-router", "ptp"];
 
 /// Another CNI plugin, as described by its configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,10 +32,6 @@ pub(crate) struct Network {
     /// The pods' bridge, or an empty string if they are routed. `None` if weft cannot take it over.
     pub(crate) bridge: Option<String>,
 }
-
-/// Cluster-wide CNI plugins whose pods weft cannot take over. A machine may also have unrelated
-/// networks, such as podman's, which do not interfere.
-const UNSUPPORTED_PLUGINS: [&str; 4] = ["antrea", "cilium-cni", "kube-router", "ptp"];
 
 impl Network {
     /// Returns the network's kind and bridge if weft can take it over.

@@ -16,7 +16,7 @@ use weft_host::text::{pluralize, sanitize};
 use super::{exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
 use crate::out::Printer;
-use crate::output::{Output, OutputArg};
+use crate::out::{Output, OutputArg};
 
 /// Base timeout for the first step of `agent test`, in which the nodes open their probe ports. A
 /// node that takes longer is excluded from the test.

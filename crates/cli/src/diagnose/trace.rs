@@ -19,8 +19,8 @@ use super::endpoints::locate;
 use super::test::run_test_steps;
 use super::{exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
+use crate::out::{Output, OutputArg};
 use crate::out::{Printer, print_stderr};
-use crate::output::{Output, OutputArg};
 
 const HOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for finding out whether the destination is a service or a host port. It covers several

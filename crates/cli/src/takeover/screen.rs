@@ -3,7 +3,7 @@
 use weft_host::text::{pluralize, sanitize};
 use weft_proto::api::{NodeTakeover, Stage};
 use weft_proto::settings::Takeover;
-use weft_status::columns::format_columns;
+use weft_status::format_columns;
 
 /// Returns the command that the operator types: `kubectl weft` if this process runs in a pod,
 /// otherwise `agent`.

@@ -27,6 +27,7 @@ struct FormatMarker {
 /// The reason why this release cannot use the files in `STATE_DIR`.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
+    /// A later release wrote the files in a format that this release cannot read.
     #[error(
         "{} says that weft {writer} wrote these files in a newer format (form {form}); this is \
          weft {}, which reads formats up to {STATE_FORMAT}. Nothing was changed: start weft {writer} or \
@@ -34,9 +35,24 @@ pub enum FormatError {
          its pods, run `agent rmpeer` with --force on another node, then move the directory away",
         .path.display(), env!("CARGO_PKG_VERSION")
     )]
-    Newer { path: PathBuf, form: u32, writer: String },
+    Newer {
+        /// The file that records the format.
+        path: PathBuf,
+        /// The format version of the files.
+        form: u32,
+        /// The version of weft that wrote them.
+        writer: String,
+    },
+    /// A file operation failed.
     #[error("cannot {what} {}: {source}; is STATE_DIR writable?", .path.display())]
-    Io { what: &'static str, path: PathBuf, source: std::io::Error },
+    Io {
+        /// The operation that failed, as a verb.
+        what: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The error from the operating system.
+        source: std::io::Error,
+    },
 }
 
 /// Fails if the files in `state_dir` have a newer format. Otherwise marks them as having the

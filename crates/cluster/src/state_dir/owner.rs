@@ -24,6 +24,7 @@ struct Owner {
 /// The reason why this node cannot use `STATE_DIR`.
 #[derive(Debug, thiserror::Error)]
 pub enum OwnerError {
+    /// The directory belongs to another node.
     #[error(
         "{} is the state of node `{owner}`, and this node is `{name}`. Nothing was changed: two \
          nodes with the same state would allocate the same addresses. If the directory was \
@@ -32,9 +33,24 @@ pub enum OwnerError {
          `agent rmpeer {owner} --force` on another node, and move the directory away",
         .dir.display()
     )]
-    Other { dir: PathBuf, owner: String, name: String },
+    Other {
+        /// The path of `STATE_DIR`.
+        dir: PathBuf,
+        /// The name of the node that it belongs to.
+        owner: String,
+        /// This node's name.
+        name: String,
+    },
+    /// A file operation failed.
     #[error("cannot {what} {}: {source}; is STATE_DIR writable?", .path.display())]
-    Io { what: &'static str, path: PathBuf, source: std::io::Error },
+    Io {
+        /// The operation that failed, as a verb.
+        what: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The error from the operating system.
+        source: std::io::Error,
+    },
 }
 
 /// Fails if `state_dir` belongs to another node. Otherwise records this node as its owner.

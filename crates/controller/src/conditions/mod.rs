@@ -386,8 +386,9 @@ pub(crate) fn node_gone(names: &[String]) -> Option<Condition> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_config::{Flags, MapEnv};
+
+    use super::*;
 
     #[test]
     fn an_api_server_inside_the_range_is_named() {

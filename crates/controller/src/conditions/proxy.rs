@@ -203,12 +203,13 @@ mod tests {
     fn every_setting_that_masquerades_pods_is_reported_with_its_fix() {
         let nets = |nets: &[&str]| nets.iter().map(|net| net.parse().unwrap()).collect::<Vec<_>>();
         let ranges = nets(&["10.32.0.0/12", "fd00:10::/48"]);
-        let told = |pods: &[&str], hiding: &[MasqueradeCause]| {
-            let told = Settings { cluster_cidrs: nets(pods), masquerade_causes: hiding.to_vec() };
-            assert_eq!(pods_masqueraded(&told, &[]), None, "there is no pod CIDR");
-            pods_masqueraded(&told, &ranges)
+        let check = |pods: &[&str], hiding: &[MasqueradeCause]| {
+            let settings =
+                Settings { cluster_cidrs: nets(pods), masquerade_causes: hiding.to_vec() };
+            assert_eq!(pods_masqueraded(&settings, &[]), None, "there is no pod CIDR");
+            pods_masqueraded(&settings, &ranges)
         };
-        assert_eq!(told(&["10.0.0.0/8"], &[]), None);
+        assert_eq!(check(&["10.0.0.0/8"], &[]), None);
         let all_sources = MasqueradeCause::MasqueradeAll { section: "nftables" };
         for (hiding, why, change) in [
             (&all_sources, "masqueradeAll", "masqueradeAll (under nftables) to false,"),
@@ -224,7 +225,7 @@ mod tests {
             ),
             (&MasqueradeCause::Prefix("cali".to_owned()), "cali…", "(under detectLocal) to weft,"),
         ] {
-            let found = told(&[], std::slice::from_ref(hiding)).unwrap();
+            let found = check(&[], std::slice::from_ref(hiding)).unwrap();
             assert_eq!((&found.reason, found.health), (&Reason::ClusterCidr, Health::Degraded));
             assert!(found.message.contains(why), "{}", found.message);
             assert!(found.hint.starts_with("set kube-proxy's "), "{}", found.hint);
@@ -243,7 +244,7 @@ mod tests {
             found.hint
         );
         // Both problems are reported together, so that one restart is enough.
-        let found = told(&["10.42.0.0/16"], std::slice::from_ref(&all_sources)).unwrap();
+        let found = check(&["10.42.0.0/16"], std::slice::from_ref(&all_sources)).unwrap();
         assert!(found.message.contains("masqueradeAll") && found.message.contains("10.42.0.0/16"));
         assert!(found.hint.contains("to false, and clusterCIDR to a range"), "{}", found.hint);
     }

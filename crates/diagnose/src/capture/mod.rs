@@ -40,6 +40,7 @@ const FULL_SNAPLEN: u32 = 65_531;
 /// What to capture. Each node captures only the endpoints that it hosts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CaptureSpec {
+    /// Identifies the capture in later requests.
     pub id: u64,
     /// One or two endpoints. Each is a pod's address and the peer addresses to filter on (empty
     /// matches any peer).
@@ -65,7 +66,9 @@ pub struct Packet {
 /// The packets captured since the last fetch.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Packets {
+    /// The packets, in the order of their capture.
     pub packets: Vec<Packet>,
+    /// Number of packets that were dropped because a buffer was full.
     pub lost: u64,
 }
 

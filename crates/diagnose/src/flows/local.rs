@@ -48,6 +48,60 @@ pub(crate) struct LocalFlows {
     pub(crate) reader: Reader,
 }
 
+impl LocalFlows {
+    /// Lists the flows of this node, with names for local pods. A filter by name matches only local
+    /// pods.
+    pub(crate) async fn list(&self, selection: &Selection) -> Flows {
+        let limit = selection.limit.min(MAX_FLOWS);
+        let pods = local_pods(&self.ipam);
+        let is_selected = |ends: [Option<IpAddr>; 2]| {
+            let name = |address: Option<IpAddr>| Some(pods.get(&address?)?.name.as_str());
+            let matches = |filter| ends.into_iter().any(|end| matches_end(filter, end, name(end)));
+            selection.pod.as_deref().is_none_or(matches)
+        };
+        let (mut flows, mut notes) = (Vec::new(), Vec::new());
+        if let Some(policy) = &self.policy {
+            match tokio::time::timeout(POLICY_TIMEOUT, policy.recent_denials()).await {
+                Ok(Ok(refused)) => flows = refused,
+                _ => {
+                    notes.push(
+                        "denied flows are missing: the network policy engine is busy".to_owned(),
+                    );
+                }
+            }
+            flows.retain(|flow| is_selected([flow.from.address, flow.to.address]));
+            let now_ms = machine::now_ms();
+            for Flow { refused, latest_ms, .. } in &mut flows {
+                *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
+            }
+        }
+        if !selection.refused {
+            let reader = &self.reader;
+            match reader.table(self.pod_network(), self.dataplane.flows()).await {
+                Ok(table) => {
+                    let server = |server: Option<(IpAddr, u16)>| server.map(|(address, _)| address);
+                    flows
+                        .extend(table.select(limit + 1, |key| {
+                            is_selected([key.client, server(key.server)])
+                        }));
+                    notes.extend(uncounted_note(&table));
+                }
+                Err(why) => notes.push(why),
+            }
+        }
+        let truncated = truncate(&mut flows, limit);
+        fill_pod_names(&mut flows, &pods);
+        Flows { flows, truncated, notes }
+    }
+
+    fn pod_network(&self) -> PodNetwork {
+        let view = self.mesh.view();
+        let nodes = view.members.values().flat_map(|member| member.record.overlay.iter().copied());
+        let ranges = self.consensus.ledger().ranges().to_vec();
+        PodNetwork { ranges, nodes: nodes.chain(self.ipam.own_addresses()).collect() }
+    }
+}
+
 struct Snapshot {
     taken_at: Instant,
     next_due: Instant,
@@ -129,56 +183,6 @@ pub(crate) fn truncate(flows: &mut Vec<Flow>, limit: usize) -> bool {
     }
     flows.truncate(limit);
     flows.len() < all
-}
-
-fn pod_network(source: &LocalFlows) -> PodNetwork {
-    let view = source.mesh.view();
-    let nodes = view.members.values().flat_map(|member| member.record.overlay.iter().copied());
-    let ranges = source.consensus.ledger().ranges().to_vec();
-    PodNetwork { ranges, nodes: nodes.chain(source.ipam.own_addresses()).collect() }
-}
-
-/// Lists the flows of this node, with names for local pods. A filter by name matches only local
-/// pods.
-pub(crate) async fn list(source: &LocalFlows, selection: &Selection) -> Flows {
-    let limit = selection.limit.min(MAX_FLOWS);
-    let pods = local_pods(&source.ipam);
-    let is_selected = |ends: [Option<IpAddr>; 2]| {
-        let name = |address: Option<IpAddr>| Some(pods.get(&address?)?.name.as_str());
-        let matches = |filter| ends.into_iter().any(|end| matches_end(filter, end, name(end)));
-        selection.pod.as_deref().is_none_or(matches)
-    };
-    let (mut flows, mut notes) = (Vec::new(), Vec::new());
-    if let Some(policy) = &source.policy {
-        match tokio::time::timeout(POLICY_TIMEOUT, policy.recent_denials()).await {
-            Ok(Ok(refused)) => flows = refused,
-            _ => {
-                notes
-                    .push("denied flows are missing: the network policy engine is busy".to_owned());
-            }
-        }
-        flows.retain(|flow| is_selected([flow.from.address, flow.to.address]));
-        let now_ms = machine::now_ms();
-        for Flow { refused, latest_ms, .. } in &mut flows {
-            *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
-        }
-    }
-    if !selection.refused {
-        let reader = &source.reader;
-        match reader.table(pod_network(source), source.dataplane.flows()).await {
-            Ok(table) => {
-                let server = |server: Option<(IpAddr, u16)>| server.map(|(address, _)| address);
-                flows.extend(
-                    table.select(limit + 1, |key| is_selected([key.client, server(key.server)])),
-                );
-                notes.extend(uncounted_note(&table));
-            }
-            Err(why) => notes.push(why),
-        }
-    }
-    let truncated = truncate(&mut flows, limit);
-    fill_pod_names(&mut flows, &pods);
-    Flows { flows, truncated, notes }
 }
 
 /// Returns a note if some conntrack entries have no byte counters.

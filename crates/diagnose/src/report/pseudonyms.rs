@@ -18,6 +18,7 @@ const API_RESOURCES: [&str; 5] =
 const NON_HOST_SUFFIXES: [&str; 8] =
     [".json", ".sock", ".key", ".redb", ".conflist", ".yaml", ".k8s.io", ".forwarding"];
 
+/// Replaces the names in a report, using the same pseudonym for each occurrence of a name.
 #[derive(Debug, Default)]
 pub struct Pseudonyms {
     nodes: BTreeMap<String, String>,

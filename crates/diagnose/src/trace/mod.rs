@@ -23,10 +23,13 @@ pub(crate) use watch::watch;
 /// Describes the first packet of a connection.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Flow {
+    /// The source address.
     pub from: IpAddr,
+    /// The destination address.
     pub to: IpAddr,
     /// IP protocol number: 6 (TCP), 17 (UDP) or 132 (SCTP).
     pub protocol: u8,
+    /// The destination port.
     pub port: u16,
 }
 
@@ -40,6 +43,7 @@ pub struct Step {
     /// True if the step could not be evaluated, so it may block the packet despite `passes`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unknown: bool,
+    /// What happens in this step, for the operator.
     pub message: String,
     /// The new destination, if this step applies DNAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,6 +52,7 @@ pub struct Step {
 }
 
 impl Step {
+    /// Creates a step whose result is known.
     pub fn new(step: &str, passes: bool, message: String) -> Self {
         Self { step: step.to_owned(), passes, unknown: false, message, dnat_to: None }
     }
@@ -61,6 +66,7 @@ impl Step {
 /// How one node handles the packet.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Hop {
+    /// The steps on this node, in order.
     pub steps: Vec<Step>,
     /// The node that the packet is forwarded to.
     pub next: Option<String>,

@@ -82,57 +82,6 @@ pub struct WebUi {
     state: UiState,
 }
 
-/// State that is kept while a client is watching.
-struct UiState {
-    names: names::NameCache,
-    rounds: rounds::Rounds,
-    /// This node's responses to view requests.
-    responses: Cache<Document>,
-    /// Documents gathered for API clients.
-    gathered: Cache<Document>,
-    used: Notify,
-}
-
-impl Default for UiState {
-    fn default() -> Self {
-        Self {
-            names: names::NameCache::default(),
-            rounds: rounds::Rounds::default(),
-            responses: Cache::new(Duration::from_millis(250), 16),
-            gathered: Cache::new(Duration::from_millis(900), 16),
-            used: Notify::new(),
-        }
-    }
-}
-
-/// Serves the requests of other nodes, and polls them while a client is watching. Never returns.
-pub async fn run(ui: Arc<WebUi>) {
-    queries::serve(&ui);
-    tokio::join!(rounds::run(&ui), expire_caches(&ui));
-}
-
-/// Frees cached data once no client is watching, then sleeps until the next use.
-async fn expire_caches(ui: &WebUi) {
-    let UiState { responses, gathered, names, used, .. } = &ui.state;
-    loop {
-        used.notified().await;
-        loop {
-            tokio::time::sleep(EXPIRY_INTERVAL).await;
-
-            let now = Instant::now();
-            let is_cache_empty = responses.expire(now) & gathered.expire(now) & names.expire(now);
-            if is_cache_empty & ui.flows.reader.expire(now) & ui.probes.meter().expire(now) {
-                break;
-            }
-        }
-    }
-}
-
-fn to_document<T: Serialize>(value: &T) -> Document {
-    let json = serde_json::to_vec(value).map_err(|e| BackendError::Internal(e.to_string()))?;
-    Ok(json.into())
-}
-
 impl WebUi {
     /// Creates the data source. It does no work until a client uses it.
     pub fn new(inputs: WebUiInputs) -> Self {
@@ -156,6 +105,60 @@ impl WebUi {
         state.used.notify_one();
         gathered
     }
+
+    /// Serves the requests of other nodes, and polls them while a client is watching. Never
+    /// returns.
+    pub async fn run(self: Arc<Self>) {
+        queries::serve(&self);
+        tokio::join!(rounds::run(&self), self.expire_caches());
+    }
+
+    /// Frees cached data once no client is watching, then sleeps until the next use.
+    async fn expire_caches(&self) {
+        let UiState { responses, gathered, names, used, .. } = &self.state;
+        loop {
+            used.notified().await;
+            loop {
+                tokio::time::sleep(EXPIRY_INTERVAL).await;
+
+                let now = Instant::now();
+                let is_cache_empty =
+                    responses.expire(now) & gathered.expire(now) & names.expire(now);
+                if is_cache_empty & self.flows.reader.expire(now) & self.probes.meter().expire(now)
+                {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// State that is kept while a client is watching.
+struct UiState {
+    names: names::NameCache,
+    rounds: rounds::Rounds,
+    /// This node's responses to view requests.
+    responses: Cache<Document>,
+    /// Documents gathered for API clients.
+    gathered: Cache<Document>,
+    used: Notify,
+}
+
+impl Default for UiState {
+    fn default() -> Self {
+        Self {
+            names: names::NameCache::default(),
+            rounds: rounds::Rounds::default(),
+            responses: Cache::new(Duration::from_millis(250), 16),
+            gathered: Cache::new(Duration::from_millis(900), 16),
+            used: Notify::new(),
+        }
+    }
+}
+
+fn to_document<T: Serialize>(value: &T) -> Document {
+    let json = serde_json::to_vec(value).map_err(|e| BackendError::Internal(e.to_string()))?;
+    Ok(json.into())
 }
 
 impl Observer for WebUi {

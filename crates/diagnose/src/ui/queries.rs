@@ -19,12 +19,10 @@ use weft_proto::wire::v1::{Failure, ViewQuery, ViewReply};
 
 use super::report::{build_report, list_pods};
 use super::{WebUi, to_document};
-use crate::flows;
 
 /// Maximum size of a cluster in which the web UI queries every node for all its paths in every
 /// polling round.
 pub(super) const MAX_SMALL_CLUSTER_NODES: usize = MAX_METERED_PEERS;
-
 /// Maximum number of unhealthy paths that a node reports in a large cluster.
 const MAX_FAULTY_PATHS: usize = 8;
 /// Maximum number of paths in the details of one node.
@@ -70,7 +68,7 @@ async fn respond(ui: &WebUi, request: &ViewRequest) -> Document {
             ViewRequest::Details => build_report(ui, PathState::Ok, MAX_DETAIL_PATHS, true),
             ViewRequest::Pods => NodeReport { pods: list_pods(ui, &[]), ..NodeReport::default() },
             ViewRequest::Flows(selection) => {
-                return to_document(&flows::local::list(&ui.flows, selection).await);
+                return to_document(&ui.flows.list(selection).await);
             }
         })
     });

@@ -136,11 +136,11 @@ impl KeyStore {
 
 #[cfg(test)]
 mod tests {
+    use weft_mesh::Identity;
     use weft_proto::frame::Frame;
+    use weft_testkit::TempDir;
 
     use super::*;
-    use weft_mesh::Identity;
-    use weft_testkit::TempDir;
 
     fn identities<const N: usize>() -> [Identity; N] {
         [(); N].map(|()| Identity::generate().unwrap())

@@ -123,8 +123,9 @@ impl Service for PlaintextFallback {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_testkit::mesh::MemoryMesh;
+
+    use super::*;
 
     const NODES: [NodeId; 2] = [NodeId([1; 16]), NodeId([2; 16])];
 

@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_WITNESSES: usize = 3;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The handles of the NAT traversal task.
+/// Detects whether this node is behind NAT, and finds the endpoints of peers that are.
 pub(crate) struct NatTraversal {
     pub(crate) config: Arc<Config>,
     pub(crate) me: NodeId,

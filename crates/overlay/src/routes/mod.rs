@@ -1,6 +1,6 @@
 //! The route table: where to send the packets for the blocks of other nodes.
 //!
-//! Only the task in [`writer`] changes the table. Everything else reads it through a `watch`
+//! Only the task in `writer.rs` changes the table. Everything else reads it through a `watch`
 //! channel.
 
 pub(crate) mod detours;
@@ -70,10 +70,11 @@ pub fn for_dataplane(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_proto::id::{ClusterId, RequestId};
     use weft_proto::ledger::{Command, Op};
     use weft_testkit::ledger::ledger_of;
+
+    use super::*;
 
     fn node(number: u8) -> NodeId {
         NodeId([number; 16])

@@ -29,7 +29,7 @@ use crate::peers::{PEERS_FILE, PeerCache, departed, save_cooldown};
 /// changes all the time, and few of these changes matter here.
 pub const VIEW_BATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The handles of the task that writes the route table.
+/// Writes the route table.
 pub(crate) struct RouteWriter {
     pub(crate) config: Arc<Config>,
     pub(crate) me: NodeId,

@@ -8,7 +8,6 @@ mod ring;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -24,14 +23,8 @@ use weft_proto::settings::EncryptionMode;
 
 use crate::plan::{Plan, REPLACE_HINT};
 
-pub(crate) const PLUGIN: &str = "weave-net";
-/// Name prefix of the interfaces between Weave Net's bridge and its tunnels.
-pub(crate) const TUNNEL_PREFIX: &str = "vethwe-";
 /// Name of the veth that connects Weave Net's bridge to its tunnels, on the bridge's side.
 const BRIDGE_VETH: &str = "vethwe-bridge";
-/// Weave Net's ports: the metrics ports of its two agents, then the ports that they need to
-/// operate.
-pub(crate) const PORTS: RangeInclusive<u16> = 6781..=6784;
 /// The container ID under which weft's addresses are reserved with Weave Net's agent.
 const RESERVATION_ID: &str = "weft";
 /// How long to wait for Weave Net's agent after weft's has started. It may have been deleted.

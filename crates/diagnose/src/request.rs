@@ -1,0 +1,42 @@
+//! The steps of the diagnostic commands.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{capture, destination, test, trace};
+
+/// One step of a diagnostic command, executed on one node. New fields need a default value; a
+/// change of meaning needs a new variant.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// The response is a [`test::Participant`].
+    TestBegin(u64),
+    /// The response is a [`test::SendResults`].
+    TestSend(test::Plan),
+    /// The response is a [`test::Arrivals`].
+    TestEnd(u64),
+    /// The response is a [`crate::report::Files`].
+    Report {
+        /// Whether the kernel dumps include names.
+        names: bool,
+    },
+    /// Looks up a pod name or an address. The response is a list of [`crate::LocateResult`].
+    Locate(String),
+    /// The response is a [`destination::Destination`].
+    Resolve(destination::Query),
+    /// The response is the address and port of the pod that has this host port, if any.
+    HostPort(destination::Query),
+    /// The response is a [`trace::Hop`].
+    TraceHop(trace::Flow),
+    /// Watches the flow for the given number of seconds. The response is a list of [`trace::Step`].
+    TraceWatch(trace::Flow, u8),
+    /// The response is true if the capture includes payloads, false if it has only headers.
+    CaptureBegin(capture::CaptureSpec),
+    /// The response is a [`capture::Packets`].
+    CaptureFetch {
+        /// The ID of the capture.
+        id: u64,
+        /// Whether to end the capture.
+        last: bool,
+    },
+}

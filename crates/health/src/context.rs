@@ -1,0 +1,46 @@
+//! What the conditions about other nodes have in common: facts about this node, limits and hints.
+
+use std::time::Duration;
+
+use weft_proto::id::NodeId;
+
+/// Maximum duration of the *settling* period after a start. Until the address of every peer is
+/// known again, kernel objects are added but never removed.
+pub const MAX_SETTLING_PERIOD: Duration = Duration::from_secs(60);
+
+/// Grace period before a condition reports that a node is unresponsive or unknown, or that
+/// consensus is stalled. These states are normal for a while when agents start, when nodes join,
+/// and during a leader election.
+pub const PEER_GRACE_PERIOD: Duration = Duration::from_secs(15);
+
+/// Maximum number of nodes that a condition lists by name. The rest are only counted.
+pub const MAX_LISTED_NODES: usize = 5;
+
+/// Facts about this node and its relation to the cluster.
+pub struct NodeContext<'a> {
+    /// Whether this node is a member of the cluster.
+    pub joined: bool,
+    /// Number of cluster members, including this node.
+    pub members: usize,
+    /// Whether other nodes exist but none of them responds.
+    pub isolated: bool,
+    /// Whether at least one other agent responds.
+    pub has_live_peer: bool,
+    /// UDP port of the mesh.
+    pub port: u16,
+    /// Whether this node has a cluster key.
+    pub has_key: bool,
+    /// Fingerprint of the cluster key, once it has been computed.
+    pub fingerprint: Option<String>,
+    /// Whether members have Kubernetes Node objects.
+    pub kubernetes: bool,
+    /// Looks up the name of a cluster member.
+    pub member_name: &'a dyn Fn(NodeId) -> Option<String>,
+}
+
+/// Returns the command that removes a node permanently. On Kubernetes it deletes the Node, because
+/// Kubernetes would keep relying on a Node that only weft has removed.
+pub fn removal_command(name: &str, kubernetes: bool) -> String {
+    let command = if kubernetes { "kubectl delete node" } else { "agent rmpeer" };
+    format!("`{command} {name}`")
+}
