@@ -24,7 +24,7 @@
 #                                 SCHEDULE; LONG=1: use a build optimized for speed
 #   make sim-mutants              check that the simulator detects deliberately injected bugs
 #   make test-encryption          WireGuard tests, on Debian's kernel in a VM
-#   make test-kernels             data plane tests on Linux 5.10 and 6.1, in a VM
+#   make test-kernels             eBPF and data plane tests on Linux 5.10 and 6.1, in a VM
 #   make test-cards               fast path tests on emulated NICs, with their real drivers
 #   make test-arm64               run the arm64 binaries on an emulated Raspberry Pi CPU
 #   make test-upgrade [FROM=v0.1.0]   run the previous version alongside this one; FROM: a revision or
@@ -36,6 +36,8 @@
 #   make release [IMAGE=ghcr.io/OWNER/weft]   build all release artifacts (image, manifest, chart,
 #                                 packages), in target/release-VERSION
 #   make version NEW=0.2.0        set the version everywhere it appears
+#   make bpf                      format the eBPF programs' C, and rebuild the committed object
+#   make bpf-check                check that the object matches the C, and lint the C; changes nothing
 #   make fmt                      format the code
 #   make scripts                  run shellcheck, zizmor (GitHub workflows), and the web UI's format,
 #                                 lint and type checks
@@ -74,7 +76,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: pictures bench-ui release-check test-kernels test-quick build-tests
+.PHONY: pictures bench-ui release-check test-kernels test-quick build-tests bpf bpf-check
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -131,15 +133,18 @@ test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
 # One or two tests for each kernel interface that weft uses: a test takes 30 to 90 s under
 # emulation.
-test-kernels: IN_VM := dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
+test-kernels: IN_VM := _program:: debug_info:: loading:: \
+    dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
     policy::truth_table_of_both_families takeover_undo::an_undo_restores \
     fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
     fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
     fast_path::tracking::an_idle_connection
 test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf nf_conntrack_netlink \
     nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq nft_nat nft_reject_inet
+test-kernels: TEST_BINARIES := programs system
 test-kernels: IGNORED :=
 test-kernels: SUITES := bullseye bookworm
+TEST_BINARIES := system
 IGNORED := --ignored
 # These run in a VM because the host kernel may lack WireGuard. ARGS filters tests by name, for
 # example ARGS=in_the_clear.
@@ -147,12 +152,13 @@ test-encryption test-cards test-kernels:
 	@bash tests/setup.sh test
 	@bash tests/setup.sh vm
 	@$(MAKE) --no-print-directory build
-	@program=$$($(CARGO_TEST) --test system --no-run --message-format=json-render-diagnostics | \
+	@programs=$$($(CARGO_TEST) $(TEST_BINARIES:%=--test %) --no-run \
+	        --message-format=json-render-diagnostics | \
 	        sed -n '/"kind":\["test"\]/s/.*"executable":"\([^"]*\)".*/\1/p') && \
-	    [ -n "$$program" ] && for suite in $(or $(SUITES),""); do \
+	    [ -n "$$programs" ] && for suite in $(or $(SUITES),""); do for program in $$programs; do \
 	        VM_SUITE=$$suite bash tests/vm/run.sh bash -xc '"$$@" $$(bash tests/unsupported)' - \
 	            "$$program" $(or $(ARGS),$(IN_VM)) $(IGNORED) --nocapture --test-threads 1 || exit; \
-	    done
+	    done; done
 
 # ARGS: options of `agent lab`.
 test-arm64: ARM64 := target/aarch64-unknown-linux-gnu/release
@@ -271,6 +277,10 @@ release-check:
 
 version:
 	@bash deploy/release/version $(NEW)
+
+bpf bpf-check:
+	@bash tests/setup.sh bpf
+	bash crates/bpf/c/build.sh $(if $(filter bpf-check,$@),--check)
 
 fmt:
 	cargo fmt --all

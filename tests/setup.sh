@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the missing packages (Debian, Ubuntu) that the lab and the tests need.
 # Never prompts, and does nothing if no package is missing.
-# usage: setup.sh build|lab|test|bench|fuzz|push|release|scripts|vm|vm-arm64
+# usage: setup.sh build|lab|test|bench|bpf|fuzz|push|release|scripts|vm|vm-arm64
 #        setup.sh aarch64|x86_64   to cross-compile for that architecture
 set -euo pipefail
 purpose=${1:-test}
@@ -44,6 +44,13 @@ if [ "$purpose" = test ] || [ "$purpose" = bench ]; then
     [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
 fi
 [ "$purpose" != bench ] || need valgrind valgrind
+if [ "$purpose" = bpf ]; then
+    need clang-19 clang-19
+    need clang-format-19 clang-format-19
+    need clang-tidy-19 clang-tidy-19
+    need llvm-19 llvm-link-19 llvm-strip-19
+    [ -e /usr/include/bpf/bpf_helpers.h ] || missing+=(libbpf-dev)
+fi
 if [ "$purpose" = test ] || [ "$purpose" = scripts ]; then
     need python3 python3
     # For tests/pypi. Debian ships venv support in a separate package.

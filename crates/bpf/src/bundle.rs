@@ -36,6 +36,7 @@ pub(crate) struct MapSpec {
 }
 
 /// A tc program.
+#[derive(Clone, Copy)]
 pub(crate) struct ProgramSpec<'a> {
     pub(crate) code: &'a [[u8; 8]],
     /// The BTF type ID of the program's function.

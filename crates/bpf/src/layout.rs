@@ -1,5 +1,5 @@
-//! Memory layouts: offsets in a frame, in a flow table entry, and in the programs' shared state.
-#![allow(missing_docs, reason = "offsets are named after their fields")]
+//! What the agent knows of the programs' maps and limits. A test compares the layouts with those in
+//! `c/maps.h`.
 
 use std::time::Duration;
 
@@ -9,24 +9,18 @@ use weft_proto::Family;
 /// conntrack entry does not expire and rules of other software take effect.
 pub const FLOW_TTL: Duration = Duration::from_secs(10);
 
-/// Time for which a flow bypasses the VXLAN device after one of its packets has passed through it.
-/// It is short so that routes, neighbors and the host firewall apply to the outer packets almost
-/// immediately, and so that the rules that track which tunnels are in use see enough packets.
-pub const TUNNEL_BYPASS_TTL: Duration = Duration::from_millis(50);
-
 /// The longest frame that bypasses the VXLAN device. For longer frames, the device's GRO gains more
 /// than the device costs.
-pub const MAX_BYPASS_LEN: i32 = 1024;
+pub const MAX_BYPASS_LEN: u32 = 1024;
 
-/// Log2 of the number of flow table entries. Each direction of a connection needs one. The table
-/// takes 4 MB of kernel memory for IPv4, and 5.5 MB for IPv6. The hash of a flow's key selects a
-/// single slot; if that slot is in use, the flow stays on the slow path.
-pub const TABLE_BITS: i32 = 15;
+/// Number of flow table entries. Each direction of a connection needs one. The table takes 4 MB of
+/// kernel memory for IPv4, and 5.5 MB for IPv6. The hash of a flow's key selects a single slot; if
+/// that slot is in use, the flow stays on the slow path.
+pub const TABLE_ENTRIES: usize = 1 << 15;
 
 /// Offsets of the 64-bit fields in the state that the eBPF programs share with the agent. Times are
 /// in nanoseconds.
 #[derive(Debug, Clone, Copy)]
-#[repr(i16)]
 pub enum StateField {
     /// Only flows learned after this time are valid.
     ValidFrom = 0,
@@ -41,149 +35,142 @@ pub enum StateField {
     /// The smallest MTU of the pods on this node.
     PodMtu = 40,
 }
-pub const STATE_SIZE: u32 = 48;
 
-/// Offsets in a frame without a VLAN tag or IP options.
-pub const ETHERTYPE_OFFSET: i16 = 12;
-pub const IP_OFFSET: i16 = 14;
-/// Offsets of the IPv4 header's fragment field and checksum.
-pub const IP_FRAG_OFFSET: i16 = 20;
-pub const IP_CSUM_OFFSET: i16 = 24;
-
-/// Length of the outer headers of an IPv4 tunnel: Ethernet, IP, UDP and VXLAN.
-pub const OUTER_LEN: i16 = 50;
+/// Size of the shared state in bytes.
+pub const STATE_SIZE: usize = 48;
 
 /// Flag in the ifindex field of a flow table key that marks a UDP flow. No real ifindex has this
 /// bit.
-pub const UDP_BIT: i32 = i32::MIN;
+pub const UDP_BIT: u32 = 1 << 31;
 
-/// Where the packets of a flow are sent.
-#[derive(Debug, Clone, Copy)]
-#[repr(i32)]
-pub enum NextHop {
-    Pod = 0,
-    /// Into the tunnel, to the endpoint that a route lookup yields.
-    Routed = 1,
-    /// Into the tunnel, to the IPv4 or IPv6 endpoint that is stored in the entry.
-    Tunnel4 = 4,
-    Tunnel6 = 6,
-}
-
-/// The offsets and sizes that depend on the IP family.
-///
-/// A flow entry starts with two *tuples*, each with source address, destination address, ports and
-/// ifindex. The first is the key, and describes packets at ingress. The second describes them at
-/// egress, and differs only in the ifindex.
+/// The layout of a flow table entry, in bytes. An entry starts with its key: the source and
+/// destination addresses, the source and destination ports, and the ifindex.
 #[derive(Debug, Clone, Copy)]
 pub struct Layout {
-    pub family: Family,
-    pub hop_limit: i16,
-    pub protocol: i16,
-    /// Frame offset of the source address. The destination address and then the ports follow it.
-    pub source: i16,
     /// Combined length of both addresses.
-    pub addrs_len: i16,
+    pub addrs_len: usize,
+    /// Length of the key.
+    pub key_len: usize,
+    /// Offset of the count of bytes that took the fast path, counted as conntrack would.
+    pub byte_count: usize,
+    /// Length of the entry.
+    pub entry_len: usize,
 }
 
 impl Layout {
+    /// Returns the layout for an IP family.
     pub const fn of(family: Family) -> Self {
         match family {
-            Family::V4 => Self { family, hop_limit: 22, protocol: 23, source: 26, addrs_len: 8 },
-            Family::V6 => Self { family, hop_limit: 21, protocol: 20, source: 22, addrs_len: 32 },
+            Family::V4 => Self { addrs_len: 8, key_len: 16, byte_count: 112, entry_len: 120 },
+            Family::V6 => Self { addrs_len: 32, key_len: 40, byte_count: 160, entry_len: 168 },
         }
-    }
-
-    /// Offset of the TCP or UDP ports in a frame.
-    pub const fn ports(self) -> i16 {
-        self.source + self.addrs_len
-    }
-
-    pub const fn tcp_flags(self) -> i16 {
-        self.ports() + 13
-    }
-
-    pub const fn tcp_checksum(self) -> i16 {
-        self.ports() + 16
-    }
-
-    pub const fn udp_checksum(self) -> i16 {
-        self.ports() + 6
-    }
-
-    /// Offset of the ifindex within a flow tuple (addresses, ports and ifindex).
-    pub const fn ifindex(self) -> i16 {
-        self.addrs_len + 4
-    }
-
-    /// Length of a flow tuple (addresses, ports and ifindex), which is also the offset of the
-    /// second tuple in a flow table entry.
-    pub const fn tuple_len(self) -> i16 {
-        self.addrs_len + 8
-    }
-
-    /// Offset in a flow table entry of the destination and source MACs.
-    pub const fn macs(self) -> i16 {
-        2 * self.tuple_len()
-    }
-
-    /// Offset in a flow table entry of the [`NextHop`], which takes four bytes.
-    pub const fn next_hop(self) -> i16 {
-        self.macs() + 12
-    }
-
-    /// Offset in a flow table entry of the remote tunnel endpoint, in the format of
-    /// `struct bpf_tunnel_key`.
-    pub const fn remote(self) -> i16 {
-        self.macs() + 16
-    }
-
-    /// Offset in a flow table entry of the time at which the flow was learned.
-    pub const fn learned_at(self) -> i16 {
-        self.remote() + 16
-    }
-
-    /// Offset in a flow table entry of a hash of all preceding fields. CPUs write entries without a
-    /// lock; a partially written entry does not match its hash, and is ignored.
-    pub const fn entry_hash(self) -> i16 {
-        self.learned_at() + 8
-    }
-
-    /// Offset in a flow table entry of 24 bytes of tunnel state. For a flow into the tunnel, they
-    /// hold the learned outer header fields and the egress ifindex. For a flow out of the tunnel,
-    /// they hold the time of the last packet that only the VXLAN device may decapsulate.
-    pub const fn outer(self) -> i16 {
-        self.entry_hash() + 8
-    }
-
-    /// Offset in a flow table entry of the time at which a packet last passed through the VXLAN
-    /// device. For a flow into the tunnel, it is XORed with a hash of `entry_hash` and `outer`, so
-    /// it does not decode to a recent time if those are partially written or belong to another
-    /// flow.
-    pub const fn vxlan_seen_at(self) -> i16 {
-        self.outer() + 24
-    }
-
-    /// Offset in a flow table entry of the count of bytes that took the fast path, counted as
-    /// conntrack would.
-    pub const fn bytes(self) -> i16 {
-        self.vxlan_seen_at() + 8
-    }
-
-    /// Length of a flow table entry in bytes.
-    pub const fn entry_len(self) -> i16 {
-        self.bytes() + 8
-    }
-}
-
-/// Returns the EtherType of an IP family.
-pub const fn ethertype(family: Family) -> u16 {
-    match family {
-        Family::V4 => 0x0800,
-        Family::V6 => 0x86dd,
     }
 }
 
 /// Converts a duration to nanoseconds, the programs' unit of time.
 pub fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_netlink::codec::{text, u32_at};
+
+    use super::*;
+    use crate::Config;
+    use crate::programs::{BTF, STATE, V4, V6};
+
+    /// Returns the name and byte offset of each member of a struct in the object's BTF. A
+    /// struct that depends on the family is defined twice, first for IPv4.
+    fn members(name: &str, family: Family) -> Vec<(String, usize)> {
+        const BTF_KIND_STRUCT: usize = 4;
+        let word = |at| u32_at(BTF, at).unwrap() as usize;
+        let (mut at, strings) = (word(4) + word(8), word(4) + word(16));
+        let name_at = |at| text(&BTF[strings + word(at)..]);
+        let mut skip = family.is_ipv6();
+        loop {
+            assert!(at < strings, "the BTF has no struct {name}");
+            let (kind, count) = (word(at + 4) >> 24 & 0x1f, word(at + 4) & 0xffff);
+            if kind == BTF_KIND_STRUCT && name_at(at) == name && !std::mem::take(&mut skip) {
+                let members = (1..=count).map(|index| at + 12 * index);
+                return members.map(|at| (name_at(at), word(at + 8) / 8)).collect();
+            }
+            at += 12
+                + match kind {
+                    1 | 14 => 4,              // INT, VAR
+                    3 => 12,                  // ARRAY
+                    4 | 5 | 15 => 12 * count, // STRUCT, UNION, DATASEC
+                    6 | 13 => 8 * count,      // ENUM, FUNC_PROTO
+                    _ => 0,
+                };
+        }
+    }
+
+    #[track_caller]
+    fn assert_members(name: &str, family: Family, expected: &[(&str, usize)]) {
+        let expected: Vec<_> =
+            expected.iter().map(|(name, at)| ((*name).to_owned(), *at)).collect();
+        assert_eq!(members(name, family), expected);
+    }
+
+    #[test]
+    fn the_state_has_the_same_layout_in_c() {
+        let fields = [
+            ("valid_from", StateField::ValidFrom),
+            ("valid_until", StateField::ValidUntil),
+            ("tunnel_mtu", StateField::TunnelMtu),
+            ("last_learned", StateField::LastLearned),
+            ("tunnel_ifindex", StateField::TunnelIfindex),
+            ("pod_mtu", StateField::PodMtu),
+        ];
+        assert_members("state", Family::V4, &fields.map(|(name, field)| (name, field as usize)));
+        assert_eq!(STATE.value_size as usize, STATE_SIZE);
+    }
+
+    #[test]
+    fn a_flow_entry_has_the_same_layout_in_c() {
+        for (family, map) in [(Family::V4, &V4.flows), (Family::V6, &V6.flows)] {
+            let Layout { addrs_len, key_len, byte_count, entry_len } = Layout::of(family);
+            assert_eq!(
+                [map.value_size as usize, map.max_entries as usize],
+                [entry_len, TABLE_ENTRIES]
+            );
+            let offset = |parent: &str, member: &str| {
+                let mut members = members(parent, family).into_iter();
+                members.find(|(name, _)| name == member).unwrap().1
+            };
+            assert_eq!([offset("flow_entry", "flow"), offset("flow", "key")], [0, 0]);
+            assert_eq!(offset("flow", "egress"), key_len);
+            assert_eq!(offset("flow_entry", "bytes"), byte_count);
+            let key = [
+                ("saddr", 0),
+                ("daddr", addrs_len / 2),
+                ("sport", addrs_len),
+                ("dport", addrs_len + 2),
+                ("ifindex", addrs_len + 4),
+            ];
+            assert_members("tuple", family, &key);
+        }
+        // BTF has no macros.
+        let udp_bit = format!("#define UDP_BIT (1U << {})\n", UDP_BIT.ilog2());
+        assert!(include_str!("../c/maps.h").contains(&udp_bit));
+    }
+
+    #[test]
+    fn the_load_time_constants_have_the_same_order_in_c() {
+        let config = Config {
+            ipv6: true,
+            uplink: None,
+            vxlan_port: 0,
+            tunnel_ttl: 0,
+            learn_priority: 0,
+            redirect_peer: false,
+        };
+        let names = config.constants().map(|(name, _)| name);
+        assert_members(
+            "config",
+            Family::V4,
+            &names.into_iter().zip((0..).step_by(8)).collect::<Vec<_>>(),
+        );
+    }
 }

@@ -1,16 +1,15 @@
 //! The eBPF programs of the fast path, and their loader.
 //!
+//! The programs are written in C (see `c/fastpath.c`), and `build.rs` embeds their compiled object.
 //! [`build_bundle`] configures the programs and serializes them with their maps. The agent passes
 //! that bundle to [`load`] or, if it may not call bpf(2), to the CNI plugin ([`delegation`]). It
 //! then accesses the maps as [`MappedArray`]s, according to their [`layout`].
 
-mod asm;
 mod bundle;
 pub mod delegation;
 mod kernel;
 pub mod layout;
 mod loader;
-mod program;
 mod programs;
 #[cfg(test)]
 mod tests;

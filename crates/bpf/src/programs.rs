@@ -1,10 +1,26 @@
-//! Builds the bundle of the fast path.
+//! Configures the compiled programs, and builds the bundle of the fast path.
 
+use weft_netlink::codec::u16_at;
 use weft_proto::Family;
+use weft_proto::names::VNI;
 
 use crate::bundle::{Bundle, MapSpec, ProgramSpec, TcxHook};
-use crate::layout::{Layout, STATE_SIZE, TABLE_BITS};
-use crate::program::{self, ARRIVAL_SIZE, Maps, Side};
+use crate::layout::{FLOW_TTL, MAX_BYPASS_LEN, nanoseconds};
+use crate::loader::map_reference;
+
+/// The maps and programs of one IP family.
+pub(crate) struct FamilyObjects {
+    pub(crate) flows: MapSpec,
+    records: MapSpec,
+    forward: ProgramSpec<'static>,
+    learn_pod: ProgramSpec<'static>,
+    learn_tunnel: ProgramSpec<'static>,
+    learn_outer: ProgramSpec<'static>,
+    decapsulate: ProgramSpec<'static>,
+}
+
+// Defines `BTF`, `CONSTANTS`, `STATE`, `V4` and `V6`.
+include!(concat!(env!("OUT_DIR"), "/object.rs"));
 
 /// The parameters of the fast path's eBPF programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,40 +44,73 @@ impl Config {
     pub fn families(self) -> impl Iterator<Item = Family> {
         Family::ALL.into_iter().filter(move |family| self.ipv6 || !family.is_ipv6())
     }
+
+    /// Returns the names and values of the fields of `struct config`, in order.
+    pub(crate) fn constants(self) -> [(&'static str, u64); 7] {
+        [
+            ("vxlan_port", self.vxlan_port.into()),
+            ("vni", VNI.into()),
+            ("tunnel_ttl", self.tunnel_ttl.into()),
+            ("learn_priority", self.learn_priority.into()),
+            ("redirect_peer", self.redirect_peer.into()),
+            ("flow_ttl_ns", nanoseconds(FLOW_TTL)),
+            ("max_bypass_len", MAX_BYPASS_LEN.into()),
+        ]
+    }
 }
 
 /// Builds the bundle of all eBPF maps and programs of the fast path. Its order is: the shared
 /// state, two maps and three programs for each family, then the programs for the uplink.
 pub fn build_bundle(config: Config) -> Vec<u8> {
-    fn spec(code: &[[u8; 8]]) -> ProgramSpec<'_> {
-        ProgramSpec { code, btf_type: 0, line_info: &[] }
-    }
-    let map = |(map_type, flags), value_size, max_entries| MapSpec {
-        map_type,
-        value_size,
-        max_entries,
-        flags,
-        btf_types: [0; 2],
-    };
-    let (mappable, per_cpu) = ((2, 1 << 10), (6, 0));
     let (mut bundle, mut families) = (Bundle::default(), Vec::new());
-    let state = bundle.add_map("weft_state", &map(mappable, STATE_SIZE, 1)).cast_signed();
-    for layout in config.families().map(Layout::of) {
-        let flows = map(mappable, layout.entry_len() as u32, 1 << TABLE_BITS);
-        let flows = bundle.add_map("weft_flows", &flows).cast_signed();
-        let arrival = bundle.add_map("weft_arrival", &map(per_cpu, ARRIVAL_SIZE, 1)).cast_signed();
-        let maps = Maps { flows, state, arrival };
-        bundle.add_program("weft_take", &spec(&program::forward(maps, layout, config)));
-        for side in [Side::Pod, Side::Tunnel] {
-            bundle.add_program("weft_learn", &spec(&program::learn(maps, layout, side, config)));
+    let state = bundle.add_map("weft_state", &STATE);
+    for family in config.families() {
+        let objects = if family.is_ipv6() { &V6 } else { &V4 };
+        let flows = bundle.add_map("weft_flows", &objects.flows);
+        let maps = [state, flows, bundle.add_map("weft_arrival", &objects.records)];
+        for (name, program) in [
+            ("weft_take", objects.forward),
+            ("weft_learn", objects.learn_pod),
+            ("weft_learn", objects.learn_tunnel),
+        ] {
+            let code = &relocate(program.code, maps, config);
+            bundle.add_program(name, &ProgramSpec { code, ..program });
         }
-        families.extend(config.uplink.map(|device| (maps, layout, device)));
+        families.extend(config.uplink.map(|device| (objects, maps, device)));
     }
-    for (maps, layout, device) in families {
-        let code = program::learn_outer(maps, layout, config);
-        bundle.add_tcx_program("weft_outer", &spec(&code), device, TcxHook::Egress);
-        let code = program::decapsulate(maps, layout, config);
-        bundle.add_tcx_program("weft_decap", &spec(&code), device, TcxHook::Ingress);
+    for (objects, maps, device) in families {
+        for (name, program, hook) in [
+            ("weft_outer", objects.learn_outer, TcxHook::Egress),
+            ("weft_decap", objects.decapsulate, TcxHook::Ingress),
+        ] {
+            let code = &relocate(program.code, maps, config);
+            bundle.add_tcx_program(name, &ProgramSpec { code, ..program }, device, hook);
+        }
     }
-    bundle.finish(&[])
+    bundle.finish(BTF)
+}
+
+/// Resolves the symbols that `build.rs` has numbered. `maps` has the bundle's indexes of the state,
+/// the flow table and the per-CPU records.
+fn relocate(code: &[[u8; 8]], maps: [u32; 3], config: Config) -> Vec<[u8; 8]> {
+    /// A jump to the next instruction, which the verifier removes.
+    const NOP: [u8; 8] = [0x05, 0, 0, 0, 0, 0, 0, 0];
+    let mut code = code.to_vec();
+    for at in 0..code.len() {
+        match map_reference(&code[at]) {
+            // `CONFIG` in base.h loads the address of `struct config`, and then one of its fields.
+            // Load the field's value instead.
+            Some(CONSTANTS) => {
+                let offset = u16_at(&code[at + 2], 2).unwrap_or(0);
+                let value = config.constants()[usize::from(offset) / 8].1.to_le_bytes();
+                code[at][1] &= 0xf;
+                code[at][4..].copy_from_slice(&value[..4]);
+                code[at + 1][4..].copy_from_slice(&value[4..]);
+                code[at + 2] = NOP;
+            }
+            Some(map) => code[at][4..].copy_from_slice(&maps[map as usize].to_le_bytes()),
+            None => {}
+        }
+    }
+    code
 }

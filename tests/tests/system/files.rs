@@ -26,7 +26,9 @@ fn collect_files(directory: &Path, kind: &str, found: &mut Vec<PathBuf>) -> Resu
 #[test]
 fn no_source_file_is_too_long() -> Result {
     let mut found = Vec::new();
-    collect_files(&manifest::path(""), "rs", &mut found)?;
+    for kind in ["rs", "c", "h"] {
+        collect_files(&manifest::path(""), kind, &mut found)?;
+    }
     ensure!(found.len() > 20, "the sources were not found");
     let mut long = Vec::new();
     for path in found {

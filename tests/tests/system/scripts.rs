@@ -162,7 +162,7 @@ fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
     let machine = MockMachine::new(&[cargo, micromamba, ("make", "")])?;
     machine.run(".ci/run", &[])?;
     ensure!(machine.calls("conda-forge cargo-deny")? == 1);
-    for target in ["lint", "scripts", "deny", "kubernetes", "test", "sim", "e2e"] {
+    for target in ["lint", "scripts", "bpf-check", "deny", "kubernetes", "test", "sim", "e2e"] {
         ensure!(machine.calls(&format!("make {target}"))? == 1, "{target}");
         // 124 is the exit status of a timeout.
         let make = format!("[ \"$1\" != {target} ] || exit 124");
@@ -219,16 +219,18 @@ fn a_failed_test_is_not_retried() -> Result {
 #[test]
 fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
     for (release, legacy_status, expected) in [
-        ("6.12.9-amd64", 0, ""),
-        ("6.6.0", 0, ""),
-        ("6.1.0-50-amd64", 0, "--skip fast_path::underlay::"),
-        ("5.10.0-32-amd64", 0, "--skip fast_path::"),
-        ("7.0.1", 1, "--skip iptables_legacy"),
+        ("6.19.0", 0, ""),
+        ("6.12.9-amd64", 0, "outside_the_linear_data"),
+        ("6.6.0", 0, "outside_the_linear_data"),
+        ("6.1.0-50-amd64", 0, "fast_path::underlay:: decapsulate_program::"),
+        ("5.10.0-32", 0, "fast_path:: encapsulate_program:: learn_program:: decapsulate_program::"),
+        ("7.0.1", 1, "iptables_legacy"),
     ] {
         let (uname, unshare) = (format!("echo {release}"), format!("exit {legacy_status}"));
         let machine = MockMachine::new(&[("uname", &uname), ("unshare", &unshare)])?;
         let options = machine.run("tests/unsupported", &[])?;
-        ensure!(options.trim() == expected, "{release}: {options}");
+        let expected = expected.split_whitespace().flat_map(|filter| ["--skip", filter]);
+        ensure!(options.split_whitespace().eq(expected), "{release}: {options}");
     }
     Ok(())
 }

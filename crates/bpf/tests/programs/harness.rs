@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use nix::libc;
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use weft_bpf::{Config, MappedArray};
 use weft_netlink::codec::{Writer, attrs};
 use weft_proto::Family;
@@ -114,6 +115,8 @@ impl Outcome {
 
 /// Runs `test` on a thread in a new network namespace.
 pub(crate) fn in_namespace(test: impl FnOnce() + Send) {
+    // Before Linux 5.11, maps count toward this limit.
+    let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();

@@ -167,8 +167,8 @@ pub(super) fn read_tc_states(route: &mut NetlinkSocket) -> Result<TcStates, Netl
 
 /// Returns `tcm_info`: the priority and protocol of a filter.
 fn filter_info(family: Family) -> u32 {
-    let protocol = if family.is_ipv6() { nix::libc::ETH_P_IPV6 } else { nix::libc::ETH_P_IP };
-    (FILTER_PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from((protocol as u16).to_be())
+    let protocol = if family.is_ipv6() { ETH_P_IPV6 } else { ETH_P_IP };
+    (FILTER_PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from(protocol.to_be())
 }
 
 /// Attaches programs to a device, atomically replacing those of a previous agent run so that no

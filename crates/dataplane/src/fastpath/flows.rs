@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use weft_bpf::MappedArray;
-use weft_bpf::layout::{Layout, StateField, TABLE_BITS, UDP_BIT, nanoseconds};
+use weft_bpf::layout::{Layout, StateField, TABLE_ENTRIES, UDP_BIT, nanoseconds};
 use weft_host::lock;
 use weft_netlink::bypass;
 use weft_netlink::codec::{ip, u32_at};
@@ -127,10 +127,9 @@ impl Flows {
         }
         let tables = Arc::clone(&lock(&self.inner).tables);
         for (layout, table) in tables.iter() {
-            let size = layout.entry_len() as usize;
             // Map the table only briefly, because it counts toward the agent's memory usage.
-            let table = MappedArray::new(table, size << TABLE_BITS)?;
-            let entries = table.words().chunks_exact(size / 8);
+            let table = MappedArray::new(table, layout.entry_len * TABLE_ENTRIES)?;
+            let entries = table.words().chunks_exact(layout.entry_len / 8);
             found.extend(entries.filter_map(|entry| parse_byte_count(entry, *layout)));
         }
         Ok(found)
@@ -141,14 +140,14 @@ fn parse_byte_count(
     entry: &[AtomicU64],
     layout: Layout,
 ) -> Option<((u8, SocketAddr, SocketAddr), u64)> {
-    let word = |at: i16| entry[at as usize / 8].load(Ordering::Relaxed);
-    let bytes = Some(word(layout.bytes())).filter(|bytes| *bytes > 0)?;
+    let word = |at: usize| entry[at / 8].load(Ordering::Relaxed);
+    let bytes = Some(word(layout.byte_count)).filter(|bytes| *bytes > 0)?;
     let key: Vec<u8> =
-        (0..layout.tuple_len()).step_by(8).flat_map(|at| word(at).to_ne_bytes()).collect();
-    let (addresses, rest) = key.split_at(layout.addrs_len as usize);
+        (0..layout.key_len).step_by(8).flat_map(|at| word(at).to_ne_bytes()).collect();
+    let (addresses, rest) = key.split_at(layout.addrs_len);
     let (from, to) = addresses.split_at(addresses.len() / 2);
     let port = |at: usize| u16::from_be_bytes([rest[at], rest[at + 1]]);
-    let protocol = if u32_at(rest, 4)?.cast_signed() & UDP_BIT == 0 { 6 } else { IPPROTO_UDP };
+    let protocol = if u32_at(rest, 4)? & UDP_BIT == 0 { 6 } else { IPPROTO_UDP };
     Some(((protocol, (ip(from)?, port(0)).into(), (ip(to)?, port(2)).into()), bytes))
 }
 

@@ -47,7 +47,7 @@ impl Programs {
                 .next()
                 .ok_or_else(|| io::Error::other("a descriptor of the eBPF bundle is missing"))
         };
-        let state = MappedArray::new(&next()?, STATE_SIZE as usize)?;
+        let state = MappedArray::new(&next()?, STATE_SIZE)?;
         let (mut tables, mut programs) = (Vec::new(), Vec::new());
         for layout in config.families().map(Layout::of) {
             tables.push((layout, next()?));

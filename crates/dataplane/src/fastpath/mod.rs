@@ -175,7 +175,7 @@ impl FastPath {
         let pod_mtu = attach::smallest_pod_mtu(&observed.links);
         self.flows.heartbeat(observed.links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu), pod_mtu);
         // The program that decapsulates small packets does not check the MTU.
-        let small_fits = pod_mtu >= layout::MAX_BYPASS_LEN.cast_unsigned();
+        let small_fits = pod_mtu >= layout::MAX_BYPASS_LEN;
         let is_ready = matches!(&self.load_state, LoadState::Loaded(all) if all.are_on_uplink());
         let is_observed = self.observers.tunnel_captured || self.filters.uplink_filtered;
         let tunnel = observed.links.get(VXLAN).filter(|_| is_ready && small_fits && !is_observed);

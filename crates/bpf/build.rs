@@ -1,0 +1,118 @@
+//! Converts the committed eBPF object to Rust constants, so that the binaries need no ELF parser.
+
+use std::collections::HashSet;
+use std::error::Error;
+use std::fmt::Write;
+use std::path::Path;
+
+use aya_obj::btf::{BtfFeatures, BtfKind};
+use aya_obj::generated::{BPF_F_MMAPABLE, bpf_insn, bpf_line_info};
+use aya_obj::{Function, Map, Object};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+const OBJECT: &str = "c/fastpath.o";
+const PROGRAMS: [&str; 5] = ["forward", "learn_pod", "learn_tunnel", "learn_outer", "decapsulate"];
+/// The numbers by which the generated instructions refer to the state, the other maps and the
+/// load-time constants. `relocate` in programs.rs resolves them.
+const SYMBOLS: [(&str, i32); 6] = [
+    (".bss", 0),
+    ("flows_v4", 1),
+    ("flows_v6", 1),
+    ("records_v4", 2),
+    ("records_v6", 2),
+    (".rodata", CONSTANTS),
+];
+const CONSTANTS: i32 = 3;
+
+fn main() -> Result<()> {
+    println!("cargo:rerun-if-changed={OBJECT}");
+    if std::env::var("CARGO_CFG_TARGET_ENDIAN")? != "little" {
+        return Err(format!("{OBJECT} needs a little-endian target").into());
+    }
+    let mut object = Object::parse(&std::fs::read(OBJECT)?)?;
+    let maps = std::mem::take(&mut object.maps);
+    let symbols = SYMBOLS.into_iter().map(|(name, number)| (name, number, &maps[name]));
+    object.relocate_maps(symbols, &HashSet::new())?;
+    // Linux 5.11 has functions and data sections in BTF, but none of the later kinds.
+    let features = BtfFeatures::new(true, true, true, false, false, false, false, false);
+    let btf = object.fixup_and_sanitize_btf(&features)?.ok_or("the object has no BTF")?;
+
+    let mut out = format!("pub(crate) const BTF: &[u8] = &{:?};\n", btf.to_bytes());
+    writeln!(out, "const CONSTANTS: u32 = {CONSTANTS};")?;
+    // The programs access the state as a global variable, which needs no lookup.
+    let [key_type, _] = btf_types(&maps["flows_v4"])?;
+    let state_types = [key_type, btf.id_by_type_name_kind("state", BtfKind::Struct)?];
+    let state = map_spec(&maps[".bss"], BPF_F_MMAPABLE, state_types);
+    writeln!(out, "pub(crate) const STATE: MapSpec = {state};")?;
+    for family in ["v4", "v6"] {
+        let constant = family.to_uppercase();
+        writeln!(out, "pub(crate) static {constant}: FamilyObjects = FamilyObjects {{")?;
+        for name in ["flows", "records"] {
+            let map = &maps[&format!("{name}_{family}")];
+            writeln!(out, "{name}: {},", map_spec(map, map.map_flags(), btf_types(map)?))?;
+        }
+        for name in PROGRAMS {
+            let program = &object.programs[&format!("{name}_{family}")];
+            let function = &object.functions[&program.function_key()];
+            check_constant_loads(function)?;
+            writeln!(out, "{name}: {},", program_spec(function))?;
+        }
+        writeln!(out, "}};")?;
+    }
+    Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("object.rs"), out)?)
+}
+
+fn btf_types(map: &Map) -> Result<[u32; 2]> {
+    match map {
+        Map::Btf(map) => Ok([map.def.btf_key_type_id, map.def.btf_value_type_id]),
+        Map::Legacy(_) => Err("a map is defined without BTF".into()),
+    }
+}
+
+fn map_spec(map: &Map, flags: u32, btf_types: [u32; 2]) -> String {
+    format!(
+        "MapSpec {{ map_type: {}, value_size: {}, max_entries: {}, flags: {flags}, \
+         btf_types: {btf_types:?} }}",
+        map.map_type(),
+        map.value_size(),
+        map.max_entries(),
+    )
+}
+
+/// Fails if the function reads a load-time constant in a way that `relocate` cannot resolve.
+fn check_constant_loads(function: &Function) -> Result<()> {
+    const BPF_LD_IMM64: u8 = 0x18;
+    const BPF_LDX_MEM_DW: u8 = 0x79;
+    for [address, offset, load] in function.instructions.windows(3).filter_map(<[_]>::first_chunk) {
+        let is_constant =
+            address.code == BPF_LD_IMM64 && address.src_reg() != 0 && address.imm == CONSTANTS;
+        let is_field_load = (offset.imm, load.code) == (0, BPF_LDX_MEM_DW)
+            && [load.dst_reg(), load.src_reg()] == [address.dst_reg(); 2];
+        if is_constant && !is_field_load {
+            return Err(format!("{} reads .rodata without CONFIG()", function.name).into());
+        }
+    }
+    Ok(())
+}
+
+fn program_spec(function: &Function) -> String {
+    let code: Vec<_> = function.instructions.iter().map(encode_instruction).collect();
+    let btf_type = function.func_info.func_info[0].type_id;
+    let line_info = encode_line_info(&function.line_info.line_info);
+    format!("ProgramSpec {{ code: &{code:?}, btf_type: {btf_type}, line_info: &{line_info:?} }}")
+}
+
+fn encode_instruction(instruction: &bpf_insn) -> Vec<u8> {
+    let head = [instruction.code, instruction.src_reg() << 4 | instruction.dst_reg()];
+    [&head[..], &instruction.off.to_le_bytes(), &instruction.imm.to_le_bytes()].concat()
+}
+
+/// Encodes one record per source line. A record per expression would not fit in a bundle.
+fn encode_line_info(records: &[bpf_line_info]) -> Vec<u8> {
+    let line = |record: &bpf_line_info| record.line_col >> 10;
+    let mut records: Vec<_> = records.iter().filter(|record| line(record) != 0).collect();
+    records.dedup_by_key(|record| (record.file_name_off, line(record)));
+    let fields = |it: &bpf_line_info| [it.insn_off, it.file_name_off, it.line_off, it.line_col];
+    records.into_iter().flat_map(fields).flat_map(u32::to_le_bytes).collect()
+}

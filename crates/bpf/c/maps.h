@@ -1,0 +1,151 @@
+// The maps and their layouts. A test compares them with layout.rs.
+#pragma once
+
+#include "base.h"
+
+// Log2 of the number of flow table entries.
+#define TABLE_BITS 15
+
+// Flag in the ifindex of a flow's key that marks a UDP flow. No real ifindex has this bit.
+#define UDP_BIT (1U << 31)
+
+// The state that the programs share with the agent. Times are in nanoseconds.
+struct state {
+    // Only flows learned after `valid_from` and up to `valid_until` are valid.
+    __u64 valid_from;
+    __u64 valid_until;
+    // The MTU of the tunnel, which excludes the Ethernet header.
+    __u64 tunnel_mtu;
+    // When a flow was last learned.
+    __u64 last_learned;
+    // The ifindex of the VXLAN device while packets may bypass it, otherwise 0.
+    __u64 tunnel_ifindex;
+    // The smallest MTU of the pods on this node.
+    __u64 pod_mtu;
+};
+
+// The only value of the map `weft_state`, which both families use.
+volatile struct state state SEC(".bss") __weak;
+
+struct macs {
+    __u8 dest[ETH_ALEN];
+    __u8 source[ETH_ALEN];
+};
+
+// The addresses and ports of a packet, in the order of its headers, and a device.
+struct tuple {
+    __be32 saddr[ADDR_WORDS];
+    __be32 daddr[ADDR_WORDS];
+    __be16 sport;
+    __be16 dport;
+    __u32 ifindex;
+} __aligned(8);
+
+// Where the packets of a flow are sent.
+enum next_hop {
+    NEXT_HOP_POD = 0,
+    // Into the tunnel, to the endpoint that a route lookup yields.
+    NEXT_HOP_ROUTED = 1,
+    // Into the tunnel, to the IPv4 or IPv6 endpoint that is stored in the entry.
+    NEXT_HOP_TUNNEL4 = 4,
+    NEXT_HOP_TUNNEL6 = 6,
+};
+
+// What the slow path did with one direction of a connection.
+struct flow {
+    // The packets at ingress. The ifindex includes UDP_BIT.
+    struct tuple key;
+    // The packets at egress. Only the ifindex differs.
+    struct tuple egress;
+    struct macs macs;
+    enum next_hop next_hop;
+    // The remote tunnel endpoint as in `struct bpf_tunnel_key`, so IPv4 is in host byte order.
+    __u32 remote[4];
+    __u64 learned_at;
+    // A hash of all preceding fields. CPUs write entries without a lock; a partially written entry
+    // does not match its hash, and is ignored.
+    __u64 hash;
+};
+
+// The fields of the outer headers that are learned on the uplink.
+struct outer {
+    struct macs macs;
+    __be32 saddr;
+    __u32 ifindex;
+    __be16 sport;
+    __u16 padding;
+} __aligned(8);
+
+struct flow_entry {
+    struct flow flow;
+    union {
+        // For a flow into the tunnel.
+        struct outer outer;
+        // For a flow out of the tunnel: the time of the last packet that only the VXLAN device may
+        // decapsulate.
+        __u64 held_at;
+    };
+    // When a packet last passed through the VXLAN device. For a flow into the tunnel, the time is
+    // XORed with outer_hash(), so it does not decode to a recent time if `outer` is partially
+    // written or belongs to another flow.
+    __u64 vxlan_seen_at;
+    // The bytes that took the fast path, counted as conntrack would.
+    __u64 bytes;
+};
+
+// The flow table. The hash of a key selects a single slot.
+struct {
+    __uint(type, BPF_MAP_TYPE_ARRAY);
+    __uint(map_flags, BPF_F_MMAPABLE);
+    __uint(max_entries, 1 << TABLE_BITS);
+    __type(key, __u32);
+    __type(value, struct flow_entry);
+} PER_FAMILY(flows) SEC(".maps");
+
+// The last packet that forward() passed to the slow path.
+struct arrival {
+    // The first four bytes of the IP header and the four bytes after the ports. They distinguish
+    // the packet from others of its flow, and show whether a rule has changed its traffic class.
+    __be32 ip_start;
+    __be32 after_ports;
+    struct tuple key;
+};
+
+// The last packet that forward() passed to the VXLAN device.
+struct departure {
+    __u64 flow_hash;
+    __u32 flow_index;
+    // The length of the frame, or 0 if there is no record.
+    __u32 len;
+    // The frame offset and the value of the TCP or UDP checksum.
+    __u32 csum_offset;
+    __sum16 csum;
+};
+
+struct cpu_records {
+    struct arrival last_arrival;
+#if !IPV6
+    // Gives the map the same size in both families.
+    __u64 padding[3];
+#endif
+    struct departure last_departure;
+};
+
+struct {
+    __uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
+    __uint(max_entries, 1);
+    __type(key, __u32);
+    __type(value, struct cpu_records);
+} PER_FAMILY(records) SEC(".maps");
+
+static __always_inline struct cpu_records *lookup_records(void)
+{
+    __u32 index = 0;
+
+    return bpf_map_lookup_elem(&PER_FAMILY(records), &index);
+}
+
+static __always_inline struct flow_entry *lookup_entry(__u32 index)
+{
+    return bpf_map_lookup_elem(&PER_FAMILY(flows), &index);
+}
