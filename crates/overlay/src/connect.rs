@@ -27,8 +27,10 @@ pub enum Outcome {
     Open(u32),
     /// The peer sent a TCP reset. Holds the RTT in microseconds.
     Closed(u32),
+    /// Nothing responded in time.
     #[serde(rename = "silent")]
     TimedOut,
+    /// Any other error, such as an ICMP error or a missing route. Holds its description.
     Failed(String),
 }
 
@@ -55,6 +57,7 @@ pub fn format_millis(micros: u32) -> String {
     format!("{}.{:02} ms", micros / 1000, micros % 1000 / 10)
 }
 
+/// Returns the microseconds that have passed, saturating after 71 minutes.
 pub fn elapsed_micros(since: Instant) -> u32 {
     u32::try_from(since.elapsed().as_micros()).unwrap_or(u32::MAX)
 }
@@ -83,7 +86,8 @@ pub fn source_address(own: &[IpAddr], to: IpAddr) -> Option<IpAddr> {
     same_family_pair(own, &[to]).map(|(own, _)| own)
 }
 
-/// Attempts a TCP connection to `to` from one of the node's `own` overlay addresses.
+/// Attempts a TCP connection to `to` from one of the node's `own` overlay addresses. If none has
+/// the right family, the kernel chooses the source address.
 pub async fn try_tcp(own: &[IpAddr], to: SocketAddr, timeout: Duration) -> Outcome {
     match tokio::time::timeout(timeout, connect_once(source_address(own, to.ip()), to)).await {
         Ok(Ok(outcome)) => outcome,

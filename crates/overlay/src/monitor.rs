@@ -1,6 +1,5 @@
 //! Reports the state of the paths to other nodes, as status fields and as conditions.
 
-use crate::wireguard::mark_encrypted;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,8 +9,6 @@ use tokio::sync::watch;
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
 use weft_health::{MAX_LISTED_NODES, PEER_GRACE_PERIOD, removal_command};
-use weft_host::collections::CollectTree;
-use weft_host::lock;
 use weft_host::text::join_first;
 use weft_ipam::ledger::Ledger;
 use weft_mesh::net::{MeshView, PeerNet};
@@ -22,24 +19,25 @@ use weft_proto::names::PROBE_PORT;
 use weft_proto::settings::EncryptionMode;
 
 use crate::addresses::own_virtual_address;
-use crate::detour::{self, DetourDriver};
+use crate::detour::DetourDriver;
 use crate::kernel_check::KernelChecker;
 use crate::peer_diagnostics::{self, add_firewall_hint, no_underlay_condition};
 use crate::probe::driver::ProbeDriver;
-use crate::probe::{Fault, Verdict, ports};
+use crate::probe::{Fault, SOURCE_PORTS, Verdict, ports};
 use crate::routes::RouteTable;
-use crate::wireguard::{Encryption, with_encryption};
+use crate::wireguard::{Encryption, mark_encrypted, with_encryption};
 
 /// Reads the other parts of the overlay for `agent status`. It has no state of its own.
 pub struct OverlayMonitor {
     pub(crate) config: Arc<Config>,
     pub(crate) me: NodeId,
-    pub(crate) started: Instant,
     pub(crate) underlay: Vec<IpAddr>,
     pub(crate) mesh: MeshHandle,
     pub(crate) dataplane: DataplaneHandle,
     pub(crate) routes: watch::Receiver<RouteTable>,
     pub(crate) probes: Arc<ProbeDriver>,
+    /// The VXLAN ports of the peers that are unreachable through the tunnel.
+    pub(crate) peer_ports: watch::Receiver<BTreeMap<NodeId, u16>>,
     pub(crate) detours: Arc<DetourDriver>,
     pub(crate) kernel_checks: Arc<KernelChecker>,
     pub(crate) encryption: Arc<Encryption>,
@@ -49,20 +47,19 @@ impl OverlayMonitor {
     /// Adds the probe results to the status of `members`, and returns the totals.
     pub fn overlay_status(&self, members: &mut [MemberStatus]) -> OverlayStatus {
         let (view, detours) = (self.mesh.view(), self.routes.borrow().detours.clone());
-        let path_probes = self.detours.sent();
         let mut status = OverlayStatus::default();
         self.kernel_checks.add_kernel_checks(members);
-        let probing = lock(&self.probes.state);
+        let (verdicts, counters) = (self.probes.verdicts(), self.probes.counters());
         for member in members.iter_mut().filter(|m| !m.is_dead()) {
             let Ok(node) = member.id.parse() else { continue };
-            let verdict = probing.prober.verdict(node).unwrap_or_default();
+            let verdict = verdicts.get(&node).copied().unwrap_or_default();
             let micros = |rtt: Duration| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX);
             member.overlay_ok = verdict.ok;
             member.overlay_rtt_us = verdict.rtt.map(micros);
             member.via = detours.via(node).map(|relay| view.name_of(relay));
             status.peers_detoured += usize::from(member.via.is_some());
         }
-        for (_, verdict) in probing.prober.verdicts() {
+        for verdict in verdicts.values() {
             match verdict.fault {
                 Some((Fault::All, _)) => status.peers_lost += 1,
                 Some((Fault::Large, _)) => status.peers_large_lost += 1,
@@ -70,16 +67,15 @@ impl OverlayMonitor {
                 None => {}
             }
         }
-        let counters = probing.prober.counters();
         status.counters = [
             ("sent", counters.sent),
             ("answered", counters.answered),
             ("lost", counters.lost),
             ("strange", counters.unexpected),
-            ("answers_given", probing.replies_sent),
-            ("refused", probing.rejected),
-            ("unsent", probing.unsent),
-            ("sent_on_paths", path_probes),
+            ("answers_given", counters.replies_sent),
+            ("refused", counters.rejected),
+            ("unsent", counters.unsent),
+            ("sent_on_paths", self.detours.sent()),
         ]
         .map(|(name, count)| (name.to_owned(), count))
         .into();
@@ -89,12 +85,13 @@ impl OverlayMonitor {
     /// Returns a `DataPath` condition for each kind of fault, and the conditions that explain them.
     pub fn path_conditions(&self, view: &MeshView) -> Vec<Condition> {
         let mut faults = self.probes.path_faults();
-        let (differing, healthy) = self.vxlan_port_mismatches(view);
+        let (verdicts, differing) = (self.probes.verdicts(), self.vxlan_port_mismatches(view));
+        let healthy = verdicts.values().filter(|verdict| verdict.ok == Some(true)).count();
         faults.retain(|(node, fault, _)| *fault != Fault::All || !differing.contains_key(node));
         // The periodic probes use one source port, which may happen to hash to the dead link.
         let dead_ports = self.detours.dead_ports();
         faults.retain(|(node, fault, _)| *fault != Fault::All || !dead_ports.contains_key(node));
-        let path_mtus = self.low_path_mtus(view);
+        let path_mtus = low_path_mtus(&verdicts, view);
         let mtu = self.dataplane.mtu();
         let condition_for = |kind: Fault| {
             let mut peers: Vec<(String, Duration)> = faults
@@ -137,7 +134,7 @@ impl OverlayMonitor {
         let mut detours = self.routes.borrow().detours.clone();
         // A detour that also loses packets is covered by `DataPath`; do not report it as working.
         self.probes.path_faults().iter().for_each(|(node, ..)| detours.remove(*node));
-        let one_way = self.detours.blocked_outbound(self.started.elapsed());
+        let one_way = self.detours.blocked_outbound();
         all.extend(detours.condition(view, self.me, &one_way, || {
             if view.is_behind_nat(self.me)
                 && detours.relays().all(|(node, _)| view.is_behind_nat(node))
@@ -157,6 +154,7 @@ impl OverlayMonitor {
         all
     }
 
+    /// Returns a likely cause of total loss on the path to `node`, if the mesh shows one.
     fn path_hint(&self, view: &MeshView, node: NodeId) -> Option<String> {
         let record = &view.members.get(&node)?.record;
         if record.is_behind_nat() || own_virtual_address(&self.mesh).is_some() {
@@ -179,25 +177,11 @@ impl OverlayMonitor {
         address_mismatch_hint(&view.name_of(node), advertised, sent, seen)
     }
 
-    /// Returns the peers that are unreachable because they use a different VXLAN port, and the
-    /// number of peers with a working tunnel.
-    fn vxlan_port_mismatches(&self, view: &MeshView) -> (BTreeMap<NodeId, u16>, usize) {
-        let probing = lock(&self.probes.state);
-        let healthy = probing.prober.verdicts().filter(|(_, verdict)| verdict.ok == Some(true));
-        let healthy = healthy.count();
-        let own = self.config.vxlan_port;
-        let other = |(node, port): &(&NodeId, &u16)| **port != own && view.is_alive(**node);
-        let differing = probing.ports.iter().filter(other);
-        (differing.map(|(node, port)| (*node, *port)).collect_tree(), healthy)
-    }
-
-    /// Returns the measured path MTU to each peer that full-size packets do not reach.
-    fn low_path_mtus(&self, view: &MeshView) -> Vec<(String, u32)> {
-        let probing = lock(&self.probes.state);
-        let large = |verdict: &Verdict| matches!(verdict.fault, Some((Fault::Large, _)));
-        let found =
-            probing.prober.verdicts().filter(|(node, it)| large(it) && view.is_alive(*node));
-        found.filter_map(|(node, it)| Some((view.name_of(node), it.path_mtu?))).collect()
+    /// Returns the peers that are unreachable because they use a different VXLAN port.
+    fn vxlan_port_mismatches(&self, view: &MeshView) -> BTreeMap<NodeId, u16> {
+        let mut ports = self.peer_ports.borrow().clone();
+        ports.retain(|node, port| *port != self.config.vxlan_port && view.is_alive(*node));
+        ports
     }
 
     /// Records in each member's status whether pod traffic to it is encrypted, and returns the
@@ -272,6 +256,13 @@ impl OverlayMonitor {
     }
 }
 
+/// Returns the measured path MTU to each peer that full-size packets do not reach.
+fn low_path_mtus(verdicts: &BTreeMap<NodeId, Verdict>, view: &MeshView) -> Vec<(String, u32)> {
+    let large = |verdict: &Verdict| matches!(verdict.fault, Some((Fault::Large, _)));
+    let found = verdicts.iter().filter(|(node, it)| large(it) && view.is_alive(**node));
+    found.filter_map(|(node, it)| Some((view.name_of(*node), it.path_mtu?))).collect()
+}
+
 /// Returns one condition for all peers with the same kind of fault. `direct` means that pod traffic
 /// to some of them is routed without a tunnel.
 fn fault_condition(
@@ -324,8 +315,7 @@ fn fault_condition(
 fn dead_link_condition(mut peers: Vec<(String, usize)>) -> Option<Condition> {
     peers.sort();
     let (first, _) = peers.first()?;
-    let ports = detour::SOURCE_PORTS;
-    let named = peers.iter().map(|(name, dead)| format!("{name} ({dead} of {ports} ports)"));
+    let named = peers.iter().map(|(name, dead)| format!("{name} ({dead} of {SOURCE_PORTS} ports)"));
     Some(Condition::new(
         Health::Degraded,
         Reason::DataPath,

@@ -1,5 +1,6 @@
 //! Creates the parts of the overlay, gives each the handles that it needs, and starts their tasks.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -26,7 +27,6 @@ use crate::membership::Membership;
 use crate::monitor::OverlayMonitor;
 use crate::nat::{self, NatTraversal};
 use crate::probe::driver::ProbeDriver;
-use crate::probe::meter::Meter;
 use crate::probe::{self, ports};
 use crate::routes::RouteTable;
 use crate::routes::detours::Detours;
@@ -117,17 +117,8 @@ impl Overlay {
             tasks.add(internal_ips::follow(addresses.clone(), kube));
         }
 
-        let probes = Arc::new(ProbeDriver {
-            me,
-            started,
-            mesh: mesh.clone(),
-            consensus: consensus.clone(),
-            ipam: ipam.clone(),
-            dataplane: dataplane.clone(),
-            addresses: addresses.clone(),
-            state: Mutex::default(),
-            meter: Meter::default(),
-        });
+        let probes =
+            Arc::new(ProbeDriver::new(started, mesh.clone(), ipam.clone(), addresses.clone()));
         let detours = Arc::new(DetourDriver {
             config: config.clone(),
             me,
@@ -145,13 +136,16 @@ impl Overlay {
             changed: Notify::new(),
         });
         let receiver = detours.clone();
-        let take_detour_message = move |from, packet: &[u8]| {
-            detour::Message::decode(packet)
-                .is_some_and(|message| detour::receive(&receiver, from, message))
-        };
+        let filter = Box::new(move |from, packet: &[u8]| detour::receive(&receiver, from, packet));
+        tasks.add(probe::driver::run(probes.clone(), consensus.clone(), dataplane.clone(), filter));
+        let (publish_ports, peer_ports) = watch::channel(BTreeMap::new());
         ports::serve(&mesh, config.vxlan_port);
-        tasks.add(probe::driver::run(probes.clone(), Box::new(take_detour_message)));
-        tasks.add(ports::poll_peers(probes.clone(), config.vxlan_port));
+        tasks.add(ports::poll_peers(
+            probes.clone(),
+            mesh.clone(),
+            config.vxlan_port,
+            publish_ports,
+        ));
         tasks.add(detour::run(detours.clone()));
 
         let writer = RouteWriter {
@@ -221,9 +215,9 @@ impl Overlay {
         let monitor = Arc::new(OverlayMonitor {
             config: config.clone(),
             me,
-            started,
             mesh: mesh.clone(),
             probes: probes.clone(),
+            peer_ports,
             kernel_checks: kernel_checks.clone(),
             underlay,
             dataplane,

@@ -2,11 +2,12 @@
 //! response header is parsed.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use tokio::net::UdpSocket;
 use weft_overlay::connect::{CONNECT_TIMEOUT, Outcome, elapsed_micros, source_address};
+use weft_proto::Family;
 
 const MAX_ATTEMPTS: u32 = 3;
 
@@ -42,9 +43,7 @@ pub(crate) fn parse_response(response: &[u8], id: [u8; 2], rtt_us: u32) -> Optio
 
 /// Queries a server from one of the node's `own` overlay addresses.
 pub(super) async fn query_server(own: &[IpAddr], server: SocketAddr, query: &[u8]) -> Outcome {
-    let any =
-        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let from: IpAddr = source_address(own, server.ip()).unwrap_or(any);
+    let from = source_address(own, server.ip()).unwrap_or(Family::of(server.ip()).unspecified());
     exchange(from, server, query).await.unwrap_or_else(|error| Outcome::Failed(error.to_string()))
 }
 

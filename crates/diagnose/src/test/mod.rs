@@ -85,6 +85,7 @@ pub struct Plan {
     pub tcp: Vec<SocketAddr>,
     /// DNS servers to query for `name`.
     pub dns: Vec<SocketAddr>,
+    /// The name to resolve.
     pub name: String,
 }
 
@@ -113,6 +114,7 @@ pub(crate) struct Path {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SendResults {
     pub(crate) paths: Vec<Path>,
+    /// The outcome of each TCP connection attempt.
     pub tcp: Vec<Outcome>,
     pub(crate) dns: Vec<Outcome>,
 }

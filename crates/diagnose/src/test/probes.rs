@@ -1,5 +1,6 @@
-//! The UDP probes of `agent test`. They use dedicated sockets, because the sockets of the periodic
-//! probes reply to only a few probes per second.
+//! The UDP probes of `agent test`. They use dedicated sockets, because the probe port replies to
+//! only a few probes per second. No state is kept per probe: a reply echoes the probe's send time,
+//! and both ends count what arrives.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,13 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use nix::sys::socket::{setsockopt, sockopt};
-use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 use weft_host::{lock, machine};
 use weft_overlay::connect::elapsed_micros;
-use weft_overlay::detour::SOURCE_PORTS;
-use weft_overlay::probe::{Fragmentation, configure_socket, udp_payload};
+use weft_overlay::probe::{ProbeSocket, SOURCE_PORTS, udp_payload};
 
 use super::{Arrivals, MAX_NODES, Path, ProbeCount};
 
@@ -127,18 +125,9 @@ pub(crate) struct Run {
     /// [`SOURCE_PORTS`] sockets for each family. The kernel derives the tunnel's source port from a
     /// probe's ports, so probes from different sockets cross different links of a bond or ECMP group.
     /// Other nodes send to the first socket of the family.
-    sockets: Vec<(SocketAddr, UdpSocket)>,
+    sockets: Vec<ProbeSocket>,
     peer_stats: Mutex<BTreeMap<IpAddr, PeerStats>>,
     ended: Notify,
-}
-
-fn open_socket(address: IpAddr) -> io::Result<(SocketAddr, UdpSocket)> {
-    let socket = std::net::UdpSocket::bind((address, 0))?;
-    configure_socket(&socket, Fragmentation::Never)?;
-    // Forcing the size needs `NET_ADMIN`. The default size is enough for all but large tests.
-    let _ = setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES);
-    let _ = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
-    Ok((socket.local_addr()?, UdpSocket::from_std(socket)?))
 }
 
 impl Runs {
@@ -149,18 +138,21 @@ impl Runs {
             return Err(format!("it is busy with other tests: try again in {RUN_TIMEOUT:?}"));
         }
         let open = |ip: &IpAddr| {
-            open_socket(*ip).map_err(|e| format!("it cannot open a UDP port on {ip}: {e}"))
+            let socket = ProbeSocket::bind((*ip, 0).into());
+            socket
+                .map(|it| it.with_buffer_size(SOCKET_BUFFER_BYTES))
+                .map_err(|e| format!("it cannot open a UDP port on {ip}: {e}"))
         };
         let addresses = own.iter().cycle().take(own.len() * SOURCE_PORTS);
         let sockets = addresses.map(open).collect::<Result<Vec<_>, _>>()?;
-        let ports = sockets.iter().take(own.len()).map(|(at, _)| *at).collect();
+        let ports = sockets.iter().take(own.len()).map(ProbeSocket::address).collect();
         let (peer_stats, ended) = Default::default();
         let run = Arc::new(Run { id, started: Instant::now(), sockets, peer_stats, ended });
         runs.insert(id, Arc::clone(&run));
         let runs = Arc::clone(&self.0);
         machine::spawn(async move {
             tokio::select! {
-                _ = join_all(run.sockets.iter().map(|(_, socket)| run.listen(socket))) => {}
+                _ = join_all(run.sockets.iter().map(|socket| run.listen(socket))) => {}
                 _ = tokio::time::timeout(RUN_TIMEOUT, run.ended.notified()) => {}
             }
             lock(&runs).remove(&id);
@@ -168,6 +160,7 @@ impl Runs {
         Ok(ports)
     }
 
+    /// Returns the test with this ID, if it is in progress.
     pub(super) fn get(&self, id: u64) -> Result<Arc<Run>, String> {
         let run = lock(&self.0).get(&id).cloned();
         run.ok_or_else(|| "its agent restarted during the test, or the test timed out".to_owned())
@@ -177,15 +170,15 @@ impl Runs {
     pub(crate) fn end(&self, id: u64) -> Result<Arrivals, String> {
         let run = self.get(id)?;
         run.ended.notify_one();
-        Ok(lock(&run.peer_stats).iter().map(|(from, tally)| (*from, tally.received)).collect())
+        Ok(lock(&run.peer_stats).iter().map(|(from, stats)| (*from, stats.received)).collect())
     }
 }
 
 impl Run {
     /// Counts incoming probes and replies to them. A reply is never longer than its probe.
-    async fn listen(&self, socket: &UdpSocket) {
+    async fn listen(&self, socket: &ProbeSocket) {
         let mut head = [0; Probe::LENGTH];
-        while let Ok((length, from)) = socket.recv_from(&mut head).await {
+        while let Ok((length, from)) = socket.receive(&mut head).await {
             let probe = head.get(..length).and_then(Probe::decode);
             let Some(probe) = probe.filter(|probe| probe.run == self.id) else { continue };
             let mut peer_stats = lock(&self.peer_stats);
@@ -199,20 +192,21 @@ impl Run {
                 stats.replies.add(probe);
             } else {
                 stats.received.add(probe);
-                let _ = socket.try_send_to(&Probe { is_reply: true, ..probe }.encode(0), from);
+                let _ = socket.send(&Probe { is_reply: true, ..probe }.encode(0), from);
             }
         }
     }
 
-    fn socket(&self, to: SocketAddr, index: usize) -> Option<&(SocketAddr, UdpSocket)> {
-        let mut of_family = self.sockets.iter().filter(|(own, _)| own.is_ipv4() == to.is_ipv4());
+    fn socket(&self, to: SocketAddr, index: usize) -> Option<&ProbeSocket> {
+        let mut of_family =
+            self.sockets.iter().filter(|own| own.address().is_ipv4() == to.is_ipv4());
         of_family.nth(index % SOURCE_PORTS)
     }
 
     /// Sends a probe as an IP packet of `size` bytes (or of the minimum size, if that is larger)
     /// from the socket with this index.
     fn send(&self, to: SocketAddr, kind: Kind, size: u32, index: usize) {
-        let Some((_, socket)) = self.socket(to, index) else { return };
+        let Some(socket) = self.socket(to, index) else { return };
         let size = u16::try_from(size).unwrap_or(u16::MAX);
         let probe = Probe {
             run: self.id,
@@ -221,11 +215,11 @@ impl Run {
             size,
             sent_us: elapsed_micros(self.started),
         };
-        let sent = socket.try_send_to(&probe.encode(udp_payload(to.ip(), size.into())), to);
+        let sent = socket.send(&probe.encode(udp_payload(to.ip(), size.into())), to);
         let mut peer_stats = lock(&self.peer_stats);
         let stats = peer_stats.entry(to.ip()).or_default();
         match sent {
-            Ok(_) => stats.sent.add(probe),
+            Ok(()) => stats.sent.add(probe),
             // A full local send buffer does not indicate loss on the path.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
@@ -241,19 +235,17 @@ impl Run {
 
     /// Returns the RTT of the slowest peer.
     fn max_rtt(&self) -> Duration {
-        let micros = lock(&self.peer_stats).values().filter_map(|tally| tally.rtt_us).max();
+        let micros = lock(&self.peer_stats).values().filter_map(|stats| stats.rtt_us).max();
         Duration::from_micros(micros.unwrap_or(0).into())
     }
 
     /// Probes the paths to all `peers` except this node. A full-size probe uses the smaller of the
     /// two nodes' MTUs.
     pub(super) async fn probe(&self, peers: &[(SocketAddr, u32)], mtu: u32) -> Vec<Path> {
-        let other = |at: SocketAddr| self.socket(at, 0).is_some_and(|(own, _)| own.ip() != at.ip());
+        let other =
+            |at: SocketAddr| self.socket(at, 0).is_some_and(|own| own.address().ip() != at.ip());
         let peers = peers.iter().filter(|(at, _)| other(*at));
         let peers: Vec<_> = peers.map(|(at, peer_mtu)| (*at, mtu.min(*peer_mtu))).collect();
-        for (_, socket) in &self.sockets {
-            let _ = socket.writable().await;
-        }
         let mut pending = peers.clone();
         let first = (FIRST_PASS_BUDGET / peers.len().max(1), 1, IDLE_TIMEOUTS[0]);
         for (budget, min_rounds, idle_timeout) in [first, (SECOND_PASS_BUDGET, 2, IDLE_TIMEOUTS[1])]
@@ -296,7 +288,7 @@ impl Run {
             let quiet = idle_timeout + 2 * self.max_rtt();
             let peer_stats = lock(&self.peer_stats);
             pending.retain(|(to, _)| {
-                peer_stats.get(&to.ip()).is_some_and(|tally| !tally.has_all_replies())
+                peer_stats.get(&to.ip()).is_some_and(|stats| !stats.has_all_replies())
             });
             let count = |it: &PeerStats| u64::from(it.replies.small) + u64::from(it.replies.large);
             let replies: u64 = peer_stats.values().map(count).sum();
@@ -327,6 +319,8 @@ impl Run {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::UdpSocket;
+
     use super::*;
 
     #[tokio::test]

@@ -124,8 +124,7 @@ impl WebUi {
                 let now = Instant::now();
                 let is_cache_empty =
                     responses.expire(now) & gathered.expire(now) & names.expire(now);
-                if is_cache_empty & self.flows.reader.expire(now) & self.probes.meter().expire(now)
-                {
+                if is_cache_empty & self.flows.reader.expire(now) {
                     break;
                 }
             }

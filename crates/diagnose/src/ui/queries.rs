@@ -59,7 +59,7 @@ impl ViewRequest {
 async fn respond(ui: &WebUi, request: &ViewRequest) -> Document {
     let state = &ui.state;
     if matches!(request, ViewRequest::Paths | ViewRequest::Details) {
-        ui.probes.meter().activate();
+        ui.probes.activate_meter();
     }
     let work = Box::pin(async {
         to_document(&match request {

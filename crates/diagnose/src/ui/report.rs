@@ -20,8 +20,8 @@ pub(super) fn build_report(
 ) -> NodeReport {
     let mut status = ui.status.status();
     let live = status.mesh.members.iter().filter(|member| !member.is_dead());
-    let meter = ui.probes.meter();
-    let all: Vec<Path> = live.map(|to| describe_path(to, meter.stats(&to.overlay))).collect();
+    let all: Vec<Path> =
+        live.map(|to| describe_path(to, ui.probes.path_stats(&to.overlay))).collect();
     let mut paths = Vec::new();
     use PathState::{Detour, Failing, Lossy, Ok, Unknown};
     // Within each state, list measured paths first, because they carry more information.

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::ops::Bound;
 use std::sync::Arc;
 
 use weft_dataplane::Traffic;
@@ -60,17 +59,6 @@ impl Directory {
         self.record(node).filter(|_| !has_nat).into_iter().flat_map(|record| {
             record.underlay.iter().map(|address| SocketAddr::new(*address, record.mesh_port))
         })
-    }
-
-    /// Returns the first peer after `last` that `matches`, wrapping around at the end.
-    pub(super) fn next_peer(
-        &self,
-        last: Option<NodeId>,
-        matches: impl Fn(NodeId) -> bool,
-    ) -> Option<NodeId> {
-        let after = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        let peers = self.peers.range(after).chain(self.peers.iter());
-        peers.map(|(node, _)| *node).find(|node| matches(*node))
     }
 
     /// Returns the peers with outgoing traffic, and those among them with no incoming traffic. Both

@@ -19,12 +19,11 @@ use weft_proto::names::PROBE_PORT;
 
 use super::directory::Directory;
 use super::paths::{Members, Paths, Probe, ROUND_INTERVAL};
-use super::socket::{TunnelSocket, port_index};
 use super::sweep::PortSweeps;
 use super::trial::Via;
 use super::wire::Message;
 use crate::probe::driver::ProbeDriver;
-use crate::probe::{ReplyLimiter, udp_payload};
+use crate::probe::{ReplyLimiter, SourcePorts, port_index, round_robin, udp_payload};
 use crate::routes::RouteTable;
 use crate::routes::detours::Detours;
 use crate::wireguard::Encryption;
@@ -53,25 +52,28 @@ pub(crate) struct DetourDriver {
     pub(crate) changed: Notify,
 }
 
+/// The mutable state of a [`DetourDriver`].
 pub(crate) struct State {
     paths: Paths,
     sweeps: PortSweeps,
     directory: Directory,
-    socket: TunnelSocket,
+    sockets: SourcePorts,
     vxlan_port: u16,
     reply_limiter: ReplyLimiter,
     /// Mesh addresses of the peers that are on a detour.
     mesh: BTreeMap<SocketAddr, NodeId>,
+    /// Number of probes sent since startup.
     sent: u64,
 }
 
 impl State {
+    /// Creates the state, resuming the `detours` of a previous agent run.
     pub(crate) fn new(detours: &Detours, vxlan_port: u16) -> Self {
         Self {
             paths: Paths::new(detours.relays().collect_tree()),
             sweeps: PortSweeps::default(),
             directory: Directory::default(),
-            socket: TunnelSocket::default(),
+            sockets: SourcePorts::default(),
             vxlan_port,
             reply_limiter: ReplyLimiter::new(MAX_REPLIES_PER_SECOND),
             mesh: BTreeMap::new(),
@@ -92,7 +94,7 @@ impl State {
             Message::Mesh { .. } => 0,
         };
         if let Some(bytes) = envelope.wrap(&content) {
-            let _ = self.socket.send(&bytes, SocketAddr::new(next, self.vxlan_port), port);
+            let _ = self.sockets.send(&bytes, SocketAddr::new(next, self.vxlan_port), port);
         }
     }
 
@@ -101,7 +103,8 @@ impl State {
         let Self { paths, sweeps, directory, .. } = self;
         paths.take_losses().iter().chain(losing).for_each(|node| sweeps.suspect(*node));
         let is_direct = |node| directory.is_alive(node) && paths.via(node).is_none();
-        let next_peer = |last| directory.next_peer(last, is_direct);
+        let next_peer =
+            |last| round_robin(&directory.peers, last).map(|it| it.0).find(|it| is_direct(*it));
         let probes = sweeps.tick(now, is_direct, next_peer, &mut rand::rng());
         let from = directory.me;
         for (to, nonce) in probes {
@@ -133,8 +136,8 @@ impl DetourDriver {
 
     /// Returns the peers whose direct path drops packets only in the direction from this node. See
     /// [`Paths::blocked_outbound`].
-    pub(crate) fn blocked_outbound(&self, now: Duration) -> Vec<NodeId> {
-        lock(&self.state).paths.blocked_outbound(now)
+    pub(crate) fn blocked_outbound(&self) -> Vec<NodeId> {
+        lock(&self.state).paths.blocked_outbound(self.started.elapsed())
     }
 
     fn directory(&self) -> Directory {
@@ -185,8 +188,9 @@ impl DetourDriver {
     }
 }
 
-/// Handles a message that arrived on the probe socket. Returns false if it is rejected.
-pub(crate) fn receive(driver: &DetourDriver, source: SocketAddr, message: Message<'_>) -> bool {
+/// Handles a packet from the probe port. Returns false if it is not a [`Message`], or is rejected.
+pub(crate) fn receive(driver: &DetourDriver, source: SocketAddr, packet: &[u8]) -> bool {
+    let Some(message) = Message::decode(packet) else { return false };
     let now = driver.started.elapsed();
     let ledger = driver.consensus.ledger();
     let mut state = lock(&driver.state);
@@ -301,7 +305,7 @@ fn step(driver: &DetourDriver) -> (Option<Duration>, BTreeMap<NodeId, NodeId>) {
     (state.paths.next_step(), state.paths.detours().clone())
 }
 
-/// Persists the detours (the relay of each peer) in a separate task, so that a slow disk does not
+/// Persists the detours (the relay of each peer) on a blocking thread, so that a slow disk does not
 /// delay probes.
 async fn store(driver: &DetourDriver, mut changes: watch::Receiver<Detours>) {
     while changes.changed().await.is_ok() {

@@ -6,12 +6,12 @@
 //!                                           ├─► routes
 //!                                           └─► copies of the mesh's packets
 //! ```
-//! [`Paths`] and its trials do no I/O. `docs/design/detours.md` explains the design.
+//! `Paths`, its trials and the source port sweeps do no I/O. The sockets belong to
+//! [`probe`](crate::probe). `docs/design/detours.md` explains the design.
 
 mod directory;
 mod driver;
 mod paths;
-mod socket;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -19,7 +19,4 @@ mod trial;
 mod wire;
 
 pub(crate) use driver::{DetourDriver, State, receive, run};
-pub use paths::{Members, Paths, Probe, ROUND_INTERVAL};
-pub use socket::SOURCE_PORTS;
-pub use trial::Via;
 pub use wire::Message;

@@ -12,9 +12,10 @@ use rand::seq::IndexedRandom;
 use weft_proto::id::NodeId;
 
 use super::trial::{MAX_PROBE_TIMEOUT, Outcome, Trial, Via};
+use crate::probe::round_robin;
 
 /// Interval between probe rounds on paths that carry traffic.
-pub const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of regular path probes per [`ROUND_INTERVAL`]. This limit holds however many
 /// paths exist or fail. Paths are probed round-robin.
 const MAX_PROBES_PER_ROUND: usize = 8;
@@ -29,19 +30,17 @@ const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long to wait for an overdue probe reply. A late reply that arrives within this time
 /// indicates a busy node, not packet loss.
 const LATE_REPLY_WINDOW: Duration = Duration::from_secs(5);
-/// Maximum number of relays that one trial (a comparison of the paths to a peer) probes.
+/// Maximum number of relays that one [`Trial`] probes.
 const MAX_TRIAL_RELAYS: usize = 3;
 const MAX_CONCURRENT_TRIALS: usize = 8;
-/// Burst limit for futile trials (comparisons of the paths to a peer that change nothing); after
-/// that, one per second. A congested link loses probes to all peers, and must not get more probes
-/// as a result.
+/// Burst limit for futile trials, which change nothing; after that, one per second. A congested
+/// link loses probes to all peers, and must not get more probes as a result.
 const FUTILE_TRIAL_BURST: u32 = 64;
-/// Number of futile trials (path comparisons that change nothing) for one peer that run back to
-/// back, each with different relays. After that, the backoff grows up to [`MAX_TRIAL_BACKOFF`].
+/// Number of futile trials for one peer that run back to back, each with different relays. After
+/// that, the backoff grows up to [`MAX_TRIAL_BACKOFF`].
 const MAX_IMMEDIATE_TRIALS: u32 = 3;
 const MAX_TRIAL_BACKOFF: Duration = Duration::from_secs(16);
-/// Number of consecutive probe replies from a peer that reset the backoff between trials
-/// (comparisons of the paths to it).
+/// Number of consecutive probe replies from a peer that reset the backoff between its trials.
 const BACKOFF_RESET_REPLIES: u32 = 8;
 /// How long a bypassed direct path must answer probes before a trial tests whether traffic can fail
 /// back to it. The time doubles if the path failed within [`RELAPSE_WINDOW`] of the last failback.
@@ -53,7 +52,7 @@ const ONE_WAY_PROBES: u32 = 5;
 const ONE_WAY_MAX_AGE: Duration = Duration::from_secs(10);
 
 /// What [`Paths`] needs to know about the other nodes.
-pub trait Members {
+pub(super) trait Members {
     /// Returns true if the node's agent is expected to reply.
     fn is_alive(&self, node: NodeId) -> bool;
     /// Returns the nodes that may act as relays.
@@ -62,19 +61,19 @@ pub trait Members {
 
 /// One probe to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Probe {
+pub(super) struct Probe {
     /// The destination peer.
-    pub to: NodeId,
+    pub(super) to: NodeId,
     /// The path for both the request and the reply.
-    pub via: Via,
+    pub(super) via: Via,
     /// The value that the reply echoes.
-    pub nonce: u64,
+    pub(super) nonce: u64,
     /// Whether the probe is padded to the overlay MTU.
-    pub large: bool,
+    pub(super) large: bool,
     /// Whether the probe is part of a trial, so the peer should check its own path to this node.
-    pub trial: bool,
+    pub(super) trial: bool,
     /// Whether that trial has found packet loss on the direct path.
-    pub lossy: bool,
+    pub(super) lossy: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -120,7 +119,7 @@ struct BypassedPath {
 
 /// Path selection state for all peers.
 #[derive(Debug, Default)]
-pub struct Paths {
+pub(super) struct Paths {
     /// The relay of each peer that has one.
     detours: BTreeMap<NodeId, NodeId>,
     /// Contains only the peers that have been probed.
@@ -134,9 +133,10 @@ pub struct Paths {
     failing: BTreeSet<NodeId>,
     /// Peers that lost a probe on the direct path in use, until [`Self::take_losses`].
     losses: BTreeSet<NodeId>,
-    /// Round-robin cursors: the last peer probed among those with traffic, and among those on a
-    /// detour.
-    cursors: [Option<NodeId>; 2],
+    /// The last peer probed among those with traffic.
+    busy_cursor: Option<NodeId>,
+    /// The last peer probed among those on a detour.
+    bypassed_cursor: Option<NodeId>,
     /// Leaky bucket for futile trials: the time at which it is empty, draining one per second.
     futile_drained_at: Duration,
     outbox: Vec<Probe>,
@@ -144,29 +144,29 @@ pub struct Paths {
 
 impl Paths {
     /// Creates the state, resuming the `detours` of a previous agent run.
-    pub fn new(detours: BTreeMap<NodeId, NodeId>) -> Self {
+    pub(super) fn new(detours: BTreeMap<NodeId, NodeId>) -> Self {
         Self { detours, ..Self::default() }
     }
 
     /// Returns the relay of each peer that is on a detour.
-    pub fn detours(&self) -> &BTreeMap<NodeId, NodeId> {
+    pub(super) fn detours(&self) -> &BTreeMap<NodeId, NodeId> {
         &self.detours
     }
 
     /// Returns the path in use to `node`.
-    pub fn via(&self, node: NodeId) -> Via {
+    pub(super) fn via(&self, node: NodeId) -> Via {
         self.detours.get(&node).copied()
     }
 
     /// Removes detours to and through nodes that have left the cluster. A dead agent does not end a
     /// detour, because its kernel keeps forwarding.
-    pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+    pub(super) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.detours.retain(|node, relay| is_member(*node) && is_member(*relay));
     }
 
     /// Marks the path to a peer as possibly broken, so that it is probed soon. `hint` is a relay
     /// that may reach the peer.
-    pub fn suspect(&mut self, node: NodeId, hint: Via) {
+    pub(super) fn suspect(&mut self, node: NodeId, hint: Via) {
         self.suspects.insert(node);
         if hint.is_some() {
             self.peers.entry(node).or_default().hint = hint;
@@ -174,12 +174,12 @@ impl Paths {
     }
 
     /// Returns the peers that have lost a probe on the direct path in use since the last call.
-    pub fn take_losses(&mut self) -> BTreeSet<NodeId> {
+    pub(super) fn take_losses(&mut self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.losses)
     }
 
     /// Records that a probe from `node` has arrived on the direct path.
-    pub fn record_direct_request(&mut self, now: Duration, node: NodeId) {
+    pub(super) fn record_direct_request(&mut self, now: Duration, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.direct.lost > 0) {
             peer.direct.received = peer.direct.received.saturating_add(1);
             peer.direct.last_received = now;
@@ -187,7 +187,7 @@ impl Paths {
     }
 
     /// Returns the peers on a detour whose direct packets arrive here, while this node's get lost.
-    pub fn blocked_outbound(&self, now: Duration) -> Vec<NodeId> {
+    pub(super) fn blocked_outbound(&self, now: Duration) -> Vec<NodeId> {
         let is_one_way = |PeerState { direct, .. }: &PeerState| {
             direct.lost.min(direct.received) >= ONE_WAY_PROBES
                 && now < direct.last_received + ONE_WAY_MAX_AGE
@@ -196,10 +196,9 @@ impl Paths {
         detoured.filter(|node| self.peers.get(node).is_some_and(is_one_way)).collect()
     }
 
-    /// Queues a trial (a comparison of the paths to a peer) because the peer has found packet loss
-    /// on the direct path. Probes travel both ways, so this node would find the same, but possibly
-    /// only seconds later.
-    pub fn join_trial(&mut self, now: Duration, node: NodeId) {
+    /// Queues a trial because the peer has found packet loss on the direct path. Probes travel both
+    /// ways, so this node would find the same, but possibly only seconds later.
+    pub(super) fn join_trial(&mut self, now: Duration, node: NodeId) {
         let in_backoff = now < self.peers.entry(node).or_default().next_trial;
         if self.via(node).is_none() && !in_backoff && !self.trials.contains_key(&node) {
             self.failing.insert(node);
@@ -208,7 +207,7 @@ impl Paths {
 
     /// Runs a probe round. Call it every [`ROUND_INTERVAL`] while some peers are `busy` (packets
     /// were sent to them); otherwise once per second is enough.
-    pub fn run_round(
+    pub(super) fn run_round(
         &mut self,
         now: Duration,
         busy: &BTreeSet<NodeId>,
@@ -218,28 +217,25 @@ impl Paths {
         self.peers.retain(|node, _| members.is_alive(*node));
         self.suspects_probed = 0;
         let is_alive = |node: &NodeId| members.is_alive(*node);
-        let after = |cursor: Option<NodeId>| {
-            (cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
-        };
         let due = |node: &NodeId| {
             let probed = self.peers.get(node).and_then(|peer| peer.direct.probed);
             probed.is_none_or(|at| now >= at + RECHECK_INTERVAL - ROUND_INTERVAL / 2)
         };
-        let next = self.detours.range(after(self.cursors[1])).chain(&self.detours);
-        let next = next.take(self.detours.len()).map(|(node, _)| *node);
+        let next = round_robin(&self.detours, self.bypassed_cursor).map(|(node, _)| node);
         let bypassed: Vec<_> =
             next.filter(is_alive).filter(due).take(MAX_BYPASSED_PROBES).collect();
         let budget = MAX_PROBES_PER_ROUND - bypassed.len();
         for node in bypassed {
-            self.cursors[1] = Some(node);
+            self.bypassed_cursor = Some(node);
             self.peers.entry(node).or_default().direct.probed = Some(now);
             self.send(now, (node, None), false, Some(MAX_PROBE_TIMEOUT), rng);
         }
-        let next = busy.range(after(self.cursors[0])).chain(busy).take(busy.len());
+        let after = self.busy_cursor.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = busy.range((after, Bound::Unbounded)).chain(busy).take(busy.len());
         // Each extra probe is another chance to detect partial packet loss.
         let twice = 2 * busy.len() <= budget;
         for node in next.copied().filter(is_alive).take(budget) {
-            self.cursors[0] = Some(node);
+            self.busy_cursor = Some(node);
             let large = self.peers.entry(node).or_default().probes.is_multiple_of(2);
             let sizes: &[bool] = if twice { &[true, false] } else { &[large] };
             self.probe_path_in_use(now, node, sizes, rng);
@@ -287,7 +283,7 @@ impl Paths {
     }
 
     /// Records a probe reply. Returns false if no probe with this nonce is pending.
-    pub fn record_reply(&mut self, now: Duration, nonce: u64) -> bool {
+    pub(super) fn record_reply(&mut self, now: Duration, nonce: u64) -> bool {
         let Some(PendingProbe { probe, sent, overdue, .. }) = self.in_flight.remove(&nonce) else {
             return false;
         };
@@ -327,13 +323,13 @@ impl Paths {
     }
 
     /// Returns when [`Self::step`] must be called next, unless a reply arrives first.
-    pub fn next_step(&self) -> Option<Duration> {
+    pub(super) fn next_step(&self) -> Option<Duration> {
         let deadlines = self.in_flight.values().filter_map(|flight| flight.deadline);
         deadlines.chain(self.trials.values().map(|trial| trial.due)).min()
     }
 
     /// Handles timeouts and trials that are due. Returns the probes to send, including the round's.
-    pub fn step(
+    pub(super) fn step(
         &mut self,
         now: Duration,
         members: &dyn Members,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use rand::RngCore;
 use weft_proto::id::NodeId;
 
-use super::socket::SOURCE_PORTS;
+use crate::probe::SOURCE_PORTS;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of passes over all source ports in one sweep, which looks for ports that get no
@@ -207,8 +207,8 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
-    use super::super::socket::port_index;
     use super::*;
+    use crate::probe::port_index;
 
     const PEER: NodeId = NodeId([1; 16]);
 

@@ -7,7 +7,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use weft_proto::id::NodeId;
 
-use super::*;
+use super::paths::{Members, Paths, Probe, ROUND_INTERVAL};
+use super::trial::Via;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(25);
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use weft_proto::id::NodeId;
 
 /// A path to a peer: through the given relay, or direct if `None`.
-pub type Via = Option<NodeId>;
+pub(super) type Via = Option<NodeId>;
 
 /// Interval between the probe rounds of a trial, which compares the paths to one peer.
 const TRIAL_ROUND_INTERVAL: Duration = Duration::from_millis(15);
@@ -120,6 +120,7 @@ impl Trial {
         (self.paths.iter().map(|path| path.via).collect(), self.sent % 2 == 1)
     }
 
+    /// Records a reply on the path `via`.
     pub(super) fn record_reply(&mut self, via: Via, large: bool, rtt: Duration) {
         if let Some(path) = self.paths.iter_mut().find(|path| path.via == via) {
             path.replies += 1;

@@ -10,11 +10,9 @@ use weft_proto::checksum::checksum;
 use weft_proto::id::NodeId;
 use weft_proto::names::{PROBE_PORT, RELAY_VNI, VNI, vxlan_mac};
 
-use super::trial::Via;
+use crate::probe::PREFIX;
 
-/// The first bytes of every message: `"WP"` and the version. They are the same as for [overlay
-/// probes](crate::probe::Packet), which use kinds 1 and 2.
-const PREFIX: [u8; 3] = *b"WP\x01";
+// Kinds 1 and 2 are those of `probe::Packet`.
 const KIND_REQUEST: u8 = 3;
 const KIND_REPLY: u8 = 4;
 const KIND_MESH: u8 = 5;
@@ -27,8 +25,8 @@ pub enum Message<'a> {
     Request {
         /// The sender.
         from: NodeId,
-        /// The path.
-        via: Via,
+        /// The relay, or `None` for the direct path.
+        via: Option<NodeId>,
         /// The value that the reply must echo.
         nonce: u64,
         /// Whether the sender is comparing paths because one has failed.
@@ -93,13 +91,13 @@ impl<'a> Message<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Envelope {
     /// This node.
-    pub from: NodeId,
+    pub(super) from: NodeId,
     /// The first hop.
-    pub next: NodeId,
+    pub(super) next: NodeId,
     /// Whether the first hop is a relay.
-    pub relayed: bool,
+    pub(super) relayed: bool,
     /// Overlay addresses of this node and the peer, of one family.
-    pub addresses: (IpAddr, IpAddr),
+    pub(super) addresses: (IpAddr, IpAddr),
 }
 
 impl Envelope {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use weft_health::MAX_LISTED_NODES;
-use weft_host::lock;
 use weft_host::machine::spawn_in;
 use weft_host::text::join_first;
 use weft_mesh::MeshHandle;
@@ -48,26 +48,31 @@ impl Service for PortService {
 }
 
 /// Periodically queries the peers that are unreachable through the tunnel for their VXLAN port.
-/// Never returns.
-pub(crate) async fn poll_peers(driver: Arc<ProbeDriver>, vxlan_port: u16) {
+/// Publishes the answers on `ports`. Never returns.
+pub(crate) async fn poll_peers(
+    driver: Arc<ProbeDriver>,
+    mesh: MeshHandle,
+    vxlan_port: u16,
+    ports: watch::Sender<BTreeMap<NodeId, u16>>,
+) {
     // When each peer was last queried.
     let mut last_queried = BTreeMap::<NodeId, Instant>::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let lost = driver.lost_peers(&driver.mesh.view());
+        let lost = driver.lost_peers(&mesh.view());
         last_queried.retain(|node, at| lost.contains_key(node) && at.elapsed() < REQUERY_INTERVAL);
-        lock(&driver.state).ports.retain(|node, _| lost.contains_key(node));
+        ports.send_modify(|ports| ports.retain(|node, _| lost.contains_key(node)));
         let due =
             lost.keys().filter(|node| !last_queried.contains_key(*node)).take(MAX_QUERIES_PER_POLL);
         let due: Vec<NodeId> = due.copied().collect();
         let mut queries = JoinSet::new();
         for node in due {
             last_queried.insert(node, Instant::now());
-            spawn_in(&mut queries, query_port(driver.mesh.clone(), node, vxlan_port));
+            spawn_in(&mut queries, query_port(mesh.clone(), node, vxlan_port));
         }
         // A query task that panics terminates the process.
         while let Some(Ok((node, port))) = queries.join_next().await {
-            lock(&driver.state).ports.extend(port.map(|port| (node, port)));
+            ports.send_modify(|ports| ports.extend(port.map(|port| (node, port))));
         }
     }
 }

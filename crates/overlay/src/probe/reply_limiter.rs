@@ -2,7 +2,7 @@
 //! reply is never larger than its request.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -15,11 +15,11 @@ const MAX_TOTAL_REPLIES: u32 = 2048;
 
 /// Filters and rate-limits probe replies.
 #[derive(Debug)]
-pub struct ReplyLimiter {
+pub(crate) struct ReplyLimiter {
     per_source: u32,
     second: u64,
     total: u32,
-    sources: HashMap<std::net::IpAddr, u32>,
+    sources: HashMap<IpAddr, u32>,
 }
 
 impl Default for ReplyLimiter {
@@ -30,12 +30,12 @@ impl Default for ReplyLimiter {
 
 impl ReplyLimiter {
     /// Creates a limiter that allows `per_source` replies per second to each address.
-    pub fn new(per_source: u32) -> Self {
+    pub(crate) fn new(per_source: u32) -> Self {
         Self { per_source, second: 0, total: 0, sources: HashMap::new() }
     }
 
     /// Returns true, and counts the reply, if a probe from `from` may be answered.
-    pub fn allows(&mut self, now: Duration, from: SocketAddr, ranges: &[IpNet]) -> bool {
+    pub(crate) fn allows(&mut self, now: Duration, from: SocketAddr, ranges: &[IpNet]) -> bool {
         // Reply only to peers' probe sockets, so that replies cannot be reflected to another
         // service.
         if from.port() != PROBE_PORT || !ranges.iter().any(|range| range.contains(&from.ip())) {
@@ -46,8 +46,8 @@ impl ReplyLimiter {
             self.total = 0;
             self.sources.clear();
         }
-        let source = self.sources.len();
-        if self.total >= MAX_TOTAL_REPLIES || source > MAX_TOTAL_REPLIES as usize {
+        // This also bounds the size of `sources`, because each entry has had a reply.
+        if self.total >= MAX_TOTAL_REPLIES {
             return false;
         }
         let count = self.sources.entry(from.ip()).or_default();

@@ -6,7 +6,7 @@ const MIN_PATH_MTU: u32 = 576;
 /// A binary search for the path MTU to a peer, with one step each time the peer is probed. Each
 /// step sends two probes of the same size, because one may be lost by chance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MtuSearch {
+pub(super) struct MtuSearch {
     /// The largest size that passed, or 0 if none has yet.
     largest_passed: u32,
     /// The smallest size that was dropped.
@@ -19,12 +19,12 @@ pub(crate) struct MtuSearch {
 
 impl MtuSearch {
     /// Starts a search, given that packets of `mtu` bytes are dropped.
-    pub(crate) fn new(mtu: u32) -> Self {
+    pub(super) fn new(mtu: u32) -> Self {
         Self { largest_passed: 0, smallest_dropped: mtu, probe_size: 0, replied: false }
     }
 
     /// Starts the next step, and returns the size to probe.
-    pub(crate) fn next_size(&mut self) -> u32 {
+    pub(super) fn next_size(&mut self) -> u32 {
         self.probe_size = match (self.largest_passed, self.path_mtu()) {
             (0, _) => MIN_PATH_MTU,
             // Recheck the result, because the path MTU may have decreased.
@@ -35,12 +35,15 @@ impl MtuSearch {
         self.probe_size
     }
 
-    pub(crate) fn record_reply(&mut self) {
+    /// Records a reply to a probe of the current step.
+    pub(super) fn record_reply(&mut self) {
         self.replied = true;
         self.largest_passed = self.largest_passed.max(self.probe_size);
     }
 
-    pub(crate) fn record_loss(&mut self, mtu: u32) {
+    /// Records a lost probe of the current step. If that size passed before, the search restarts
+    /// from `mtu`.
+    pub(super) fn record_loss(&mut self, mtu: u32) {
         if self.replied {
             return;
         }
@@ -52,7 +55,7 @@ impl MtuSearch {
     }
 
     /// Returns the largest size that passes, once the search has converged.
-    pub(crate) fn path_mtu(&self) -> Option<u32> {
+    pub(super) fn path_mtu(&self) -> Option<u32> {
         (self.largest_passed > 0 && self.smallest_dropped - self.largest_passed <= 1)
             .then_some(self.largest_passed)
     }

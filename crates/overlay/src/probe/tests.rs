@@ -8,6 +8,8 @@ use proptest::prelude::*;
 use weft_proto::id::NodeId;
 use weft_proto::names::PROBE_PORT;
 
+use super::periodic::{Peer, Periodic};
+use super::prober::{ProbeRequest, Prober};
 use super::*;
 
 fn node(n: u16) -> NodeId {
@@ -30,7 +32,7 @@ struct World {
     prober: Prober,
     now: Duration,
     nonce: u64,
-    probe_times: BTreeMap<NodeId, Vec<Duration>>,
+    probe_times: BTreeMap<IpAddr, Vec<Duration>>,
 }
 
 impl World {
@@ -59,7 +61,7 @@ impl World {
         });
         for probe in &probes {
             if probe.large.is_none() {
-                self.probe_times.entry(probe.node).or_default().push(self.now);
+                self.probe_times.entry(probe.address).or_default().push(self.now);
             }
             if passes(probe) {
                 let at = self.now + Duration::from_millis(3);
@@ -76,7 +78,7 @@ impl World {
     }
 
     fn fault(&self, n: u16) -> Option<Fault> {
-        self.prober.verdict(node(n)).unwrap().fault.map(|(fault, _)| fault)
+        self.prober.periodic.verdict(node(n)).unwrap().fault.map(|(fault, _)| fault)
     }
 }
 
@@ -85,11 +87,11 @@ fn healthy_paths_get_an_ok_verdict() {
     let mut world = World::new(3);
     world.run(5, |_| true);
     for n in 1..=3 {
-        let verdict = world.prober.verdict(node(n)).unwrap();
+        let verdict = world.prober.periodic.verdict(node(n)).unwrap();
         assert_eq!((verdict.ok, verdict.fault), (Some(true), None));
         assert_eq!(verdict.rtt, Some(Duration::from_millis(3)));
     }
-    let counters = world.prober.counters();
+    let counters = world.prober.counters;
     assert_eq!((counters.sent, counters.lost, counters.unexpected), (counters.answered, 0, 0));
 }
 
@@ -98,13 +100,13 @@ fn a_dead_path_is_detected_and_recovers() {
     let mut world = World::new(2);
     world.run(5, |_| true);
     let broken = world.now;
-    world.run(15, |probe| probe.node != node(1));
+    world.run(15, |probe| probe.address != address(1));
     assert_eq!((world.fault(1), world.fault(2)), (Some(Fault::All), None));
-    let (_, since) = world.prober.verdict(node(1)).unwrap().fault.unwrap();
+    let (_, since) = world.prober.periodic.verdict(node(1)).unwrap().fault.unwrap();
     assert!(since > broken && since <= broken + Duration::from_secs(5), "{since:?}");
     world.run(5, |_| true);
     assert_eq!(world.fault(1), None);
-    assert_eq!(world.prober.verdict(node(1)).unwrap().ok, Some(true));
+    assert_eq!(world.prober.periodic.verdict(node(1)).unwrap().ok, Some(true));
 }
 
 #[test]
@@ -112,13 +114,13 @@ fn total_loss_is_distinguished_from_one_dead_path_at_any_cluster_size() {
     for peers in [2, 2000] {
         let mut world = World::new(peers);
         world.run(15, |_| true);
-        world.run(40, |probe| probe.node != node(1));
-        assert!(!world.prober.loses_all_peers(world.now, |_| true));
+        world.run(40, |probe| probe.address != address(1));
+        assert!(!world.prober.periodic.loses_all_peers(world.now, |_| true));
         world.run(40, |_| false);
-        assert!(world.prober.loses_all_peers(world.now, |_| true));
-        assert!(!world.prober.loses_all_peers(world.now, |_| false), "no peer is alive");
+        assert!(world.prober.periodic.loses_all_peers(world.now, |_| true));
+        assert!(!world.prober.periodic.loses_all_peers(world.now, |_| false), "no peer is alive");
         world.run(3, |_| true);
-        assert!(!world.prober.loses_all_peers(world.now, |_| true));
+        assert!(!world.prober.periodic.loses_all_peers(world.now, |_| true));
     }
 }
 
@@ -126,7 +128,7 @@ fn total_loss_is_distinguished_from_one_dead_path_at_any_cluster_size() {
 fn a_fixed_fault_clears_quickly_in_a_large_cluster() {
     let mut world = World::new(2000);
     world.run(1100, |_| true);
-    world.run(1100, |probe| ![node(1), node(7)].contains(&probe.node));
+    world.run(1100, |probe| ![address(1), address(7)].contains(&probe.address));
     assert_eq!((world.fault(1), world.fault(7)), (Some(Fault::All), Some(Fault::All)));
     world.run(3, |_| true);
     assert_eq!((world.fault(1), world.fault(7)), (None, None));
@@ -136,8 +138,8 @@ fn a_fixed_fault_clears_quickly_in_a_large_cluster() {
 fn a_changed_path_gets_a_verdict_quickly_in_a_large_cluster() {
     let mut world = World::new(2000);
     world.run(60, |_| true);
-    world.prober.probe_soon(node(1000));
-    world.run(10, |probe| probe.node != node(1000));
+    world.prober.periodic.probe_soon(node(1000));
+    world.run(10, |probe| probe.address != address(1000));
     assert_eq!(world.fault(1000), Some(Fault::All));
 }
 
@@ -145,9 +147,9 @@ fn a_changed_path_gets_a_verdict_quickly_in_a_large_cluster() {
 fn many_paths_that_break_at_once_get_verdicts_quickly() {
     let mut world = World::new(300);
     world.run(200, |_| true);
-    let broken: Vec<NodeId> = (1..=100).map(node).collect();
-    broken.iter().for_each(|node| world.prober.probe_soon(*node));
-    world.run(25, |probe| !broken.contains(&probe.node));
+    let broken: Vec<IpAddr> = (1..=100).map(address).collect();
+    (1..=100).for_each(|n| world.prober.periodic.probe_soon(node(n)));
+    world.run(25, |probe| !broken.contains(&probe.address));
     assert!((1..=100).all(|n| world.fault(n) == Some(Fault::All)));
     assert!((101..=300).all(|n| world.fault(n).is_none()));
 }
@@ -155,9 +157,9 @@ fn many_paths_that_break_at_once_get_verdicts_quickly() {
 #[test]
 fn an_mtu_black_hole_is_distinguished_from_a_dead_path() {
     let mut world = World::new(2);
-    world.run(30, |probe| probe.node != node(1) || probe.large.is_none());
+    world.run(30, |probe| probe.address != address(1) || probe.large.is_none());
     assert_eq!((world.fault(1), world.fault(2)), (Some(Fault::Large), None));
-    world.run(15, |probe| probe.node != node(1));
+    world.run(15, |probe| probe.address != address(1));
     assert_eq!(world.fault(1), Some(Fault::All));
     // Small probes recover first; large ones are then evaluated from scratch.
     world.tick(|_| true);
@@ -173,10 +175,10 @@ fn the_path_mtu_is_measured() {
     {
         let mut world = World::new(2);
         world.run(5, |_| true);
-        let path_mtu = |world: &World| world.prober.verdict(node(1)).unwrap().path_mtu;
+        let path_mtu = |world: &World| world.prober.periodic.verdict(node(1)).unwrap().path_mtu;
         let with_mtu = |limit: u32| {
             move |probe: &ProbeRequest| {
-                probe.node != node(1) || probe.large.is_none_or(|size| size <= limit)
+                probe.address != address(1) || probe.large.is_none_or(|size| size <= limit)
             }
         };
         world.run(60, with_mtu(carries));
@@ -198,7 +200,7 @@ fn large_probes_are_few_in_a_small_cluster() {
         let probes: Vec<ProbeRequest> = (0..320).flat_map(|_| world.tick(|_| true)).collect();
         let large = probes.iter().filter(|probe| probe.large.is_some()).count();
         assert_eq!((probes.len() - large, large), (small, small / 8));
-        world.run(60, |probe| probe.node != node(1) || probe.large.is_none());
+        world.run(60, |probe| probe.address != address(1) || probe.large.is_none());
         assert_eq!(world.fault(1), Some(Fault::Large));
     }
 }
@@ -211,7 +213,7 @@ fn large_probes_are_few_in_a_large_cluster() {
     let probes: Vec<ProbeRequest> = (0..320).flat_map(|_| world.tick(|_| true)).collect();
     let large = probes.iter().filter(|probe| probe.large.is_some()).count();
     assert_eq!((probes.len() - large, large), (640, 40));
-    world.run(360, |probe| probe.node != node(1) || probe.large.is_none());
+    world.run(360, |probe| probe.address != address(1) || probe.large.is_none());
     assert_eq!(world.fault(1), Some(Fault::Large));
 }
 
@@ -241,7 +243,7 @@ fn a_suspect_peer_is_not_probed() {
     }
     assert_eq!(world.fault(1), None);
     world.set(BTreeMap::new());
-    assert_eq!(world.prober.verdict(node(1)), None);
+    assert_eq!(world.prober.periodic.verdict(node(1)), None);
     assert_eq!(world.tick(|_| true), []);
 }
 
@@ -256,8 +258,66 @@ fn forged_and_late_answers_do_not_count() {
     }
     world.prober.tick(late, || 1000);
     assert!(!world.prober.record_reply(late, probes[0].address, probes[0].nonce));
-    assert_eq!(world.prober.counters().unexpected, 5);
-    assert_eq!(world.prober.verdict(node(1)).unwrap().ok, None);
+    assert_eq!(world.prober.counters.unexpected, 5);
+    assert_eq!(world.prober.periodic.verdict(node(1)).unwrap().ok, None);
+}
+
+#[test]
+fn a_restart_of_a_peer_cancels_only_its_periodic_probes() {
+    let mut world = World::new(1);
+    let mut check = world.prober.check_tunnel(world.now, address(1), 1000);
+    let probes = world.tick(|_| false);
+    world.set([(node(1), Peer { incarnation: 2, ..peer(1) })].into());
+    for probe in probes.iter().filter(|probe| probe.nonce != 1000) {
+        assert!(!world.prober.record_reply(world.now, probe.address, probe.nonce));
+    }
+    assert!(world.prober.record_reply(world.now, address(1), 1000) && check.try_recv().is_ok());
+}
+
+#[test]
+fn a_tunnel_check_repeats_until_it_is_answered_or_abandoned() {
+    let mut world = World::new(0);
+    let mut answered = world.prober.check_tunnel(world.now, address(1), 1);
+    let abandoned = world.prober.check_tunnel(world.now, address(2), 2);
+    assert_eq!([(); 3].map(|()| world.tick(|_| false).len()), [8; 3]);
+    assert!(!world.prober.record_reply(world.now, address(2), 1) && answered.try_recv().is_err());
+    assert!(world.prober.record_reply(world.now, address(1), 1) && answered.try_recv().is_ok());
+    drop(abandoned);
+    assert_eq!(world.tick(|_| false), []);
+    let counters = world.prober.counters;
+    assert_eq!((counters.sent, counters.answered, counters.lost), (0, 0, 0));
+}
+
+#[test]
+fn the_meter_gets_late_replies_and_is_not_counted() {
+    let mut world = World::new(0);
+    let probes = world.prober.tick_meter(world.now, &[address(1), address(2)], rand::random);
+    let stats = |world: &World| world.prober.meter.stats(world.now, probes[0].address).unwrap();
+    world.run(3, |_| false);
+    assert!(!world.prober.record_reply(world.now, probes[0].address, probes[1].nonce));
+    assert_eq!(stats(&world).loss_percent, 100);
+    assert!(world.prober.record_reply(world.now, probes[0].address, probes[0].nonce));
+    assert_eq!((stats(&world).loss_percent, stats(&world).rtt), (0, Some(world.now)));
+    world.run(30, |_| false);
+    assert!(!world.prober.record_reply(world.now, probes[1].address, probes[1].nonce), "expired");
+    let counters = world.prober.counters;
+    assert_eq!((counters.sent, counters.answered, counters.lost), (0, 0, 0));
+}
+
+#[test]
+fn only_packets_from_a_probe_port_are_accepted() {
+    let (mut prober, ranges) = (Prober::default(), ["10.32.0.0/12".parse().unwrap()]);
+    let mut receive = |port, bytes: &[u8]| {
+        prober.receive(Duration::ZERO, SocketAddr::new(address(1), port), bytes, &ranges)
+    };
+    let (request, reply) = (Packet::Request(7).encode(0), Packet::Reply(7).encode(0));
+    assert_eq!(receive(PROBE_PORT, &request), Some(Packet::Reply(7)));
+    for (port, bytes) in
+        [(53, &request[..]), (53, &reply), (PROBE_PORT, b"x"), (PROBE_PORT, &reply)]
+    {
+        assert_eq!(receive(port, bytes), None);
+    }
+    assert_eq!((prober.counters.rejected, prober.counters.unexpected), (3, 1));
 }
 
 #[test]
@@ -302,13 +362,13 @@ proptest! {
     #[test]
     fn probing_is_fair_and_bounded(peers in 1..400_u16, dead in 0..400_u16) {
         let mut world = World::new(peers);
-        let budget = Prober::budget(usize::from(peers));
+        let budget = Periodic::budget(usize::from(peers));
         prop_assert!(budget <= 2);
         // Allow two rounds, because a peer with a pending probe is skipped.
         let turn = usize::from(peers).div_ceil(budget) * 2 + 1;
         for _ in 0..turn {
-            let probes = world.tick(|probe| probe.node != node(dead));
-            let probed: std::collections::BTreeSet<_> = probes.iter().map(|a| a.node).collect();
+            let probes = world.tick(|probe| probe.address != address(dead));
+            let probed: std::collections::BTreeSet<_> = probes.iter().map(|a| a.address).collect();
             prop_assert!(probed.len() <= 2 * budget && probes.len() <= 4 * budget);
         }
         prop_assert_eq!(world.probe_times.len(), usize::from(peers));
@@ -332,14 +392,14 @@ proptest! {
             world.tick(|probe| if probe.large.is_some() { large } else { small });
         }
         world.set((1..=5).map(|n| (node(n), peer(n))).collect());
-        world.run(60, |probe| probe.node != node(silent));
+        world.run(60, |probe| probe.address != address(silent));
         for n in 1..=5 {
             prop_assert_eq!(world.fault(n), (n == silent).then_some(Fault::All));
         }
-        world.run(60, |probe| probe.node != node(silent) || probe.large.is_none());
+        world.run(60, |probe| probe.address != address(silent) || probe.large.is_none());
         prop_assert_eq!(world.fault(silent), Some(Fault::Large));
         world.run(60, |_| true);
-        prop_assert!(world.prober.verdicts().all(|(_, v)| v.ok == Some(true)));
+        prop_assert!(world.prober.periodic.verdicts().all(|(_, v)| v.ok == Some(true)));
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-const MAGIC: [u8; 2] = *b"WP";
-const VERSION: u8 = 1;
+/// The first bytes of every packet on the probe port: `"WP"` and the version. The kind follows.
+pub(crate) const PREFIX: [u8; 3] = *b"WP\x01";
 const KIND_REQUEST: u8 = 1;
 const KIND_REPLY: u8 = 2;
 
@@ -26,18 +26,14 @@ impl Packet {
             Self::Request(nonce) => (KIND_REQUEST, nonce),
             Self::Reply(nonce) => (KIND_REPLY, nonce),
         };
-        let mut bytes = Vec::with_capacity(length.max(MIN_PROBE_LEN));
-        bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&[VERSION, kind]);
-        bytes.extend_from_slice(&nonce.to_be_bytes());
+        let mut bytes = [&PREFIX[..], &[kind], &nonce.to_be_bytes()].concat();
         bytes.resize(length.max(MIN_PROBE_LEN), 0);
         bytes
     }
 
     /// Decodes a packet. Returns `None` if it is not a probe of a known version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let rest = bytes.strip_prefix(&MAGIC)?.strip_prefix(&[VERSION])?;
-        let (kind, rest) = rest.split_first()?;
+        let (kind, rest) = bytes.strip_prefix(&PREFIX)?.split_first()?;
         let nonce = u64::from_be_bytes(*rest.first_chunk::<8>()?);
         match *kind {
             KIND_REQUEST => Some(Self::Request(nonce)),
@@ -47,7 +43,8 @@ impl Packet {
     }
 }
 
-/// Returns the UDP payload length that yields an IP packet of `mtu` bytes to `to`.
+/// Returns the UDP payload length that yields an IP packet of `mtu` bytes to `to`. It is at
+/// least [`MIN_PROBE_LEN`].
 pub fn udp_payload(to: IpAddr, mtu: u32) -> usize {
     let headers = if to.is_ipv4() { 20 + 8 } else { 40 + 8 };
     (mtu as usize).saturating_sub(headers).max(MIN_PROBE_LEN)

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
+use weft_overlay::probe::peers_after;
 use weft_overlay::query::{MeshAgent, read_json, require_key};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
@@ -33,11 +34,9 @@ enum Request {
 
 /// Selects the live peers that follow this node in the order of IDs and pass `filter`.
 fn sample_peers(mesh: &MeshHandle, filter: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-    let (view, me) = (mesh.view(), mesh.me());
-    let ring = view.members.range(me..).chain(view.members.range(..me)).map(|(node, _)| *node);
-    ring.filter(|node| *node != me && view.is_alive(*node) && filter(*node))
-        .take(MAX_PEERS)
-        .collect()
+    let view = mesh.view();
+    let peers = peers_after(&view, mesh.me()).map(|(node, _)| node);
+    peers.filter(|node| filter(*node)).take(MAX_PEERS).collect()
 }
 
 /// Sends a probe request. Returns `None` if the peer is down, restarting, or an older version.

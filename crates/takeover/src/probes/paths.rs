@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use weft_host::machine;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
-use weft_overlay::connect::CLOSED_PORT;
+use weft_overlay::connect::{CLOSED_PORT, try_tcp};
 use weft_overlay::query::MeshAgent;
 use weft_proto::api::takeover::{PathKind, PathProbe};
 use weft_proto::id::NodeId;
@@ -35,11 +34,7 @@ const TARGET_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Returns true if the kernel at `address` responds within `timeout`, even with a reset.
 pub(crate) async fn is_reachable(address: IpAddr, timeout: Duration) -> bool {
-    match tokio::time::timeout(timeout, TcpStream::connect((address, CLOSED_PORT))).await {
-        Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
-        Ok(Ok(_)) => true,
-        Err(_) => false,
-    }
+    try_tcp(&[], (address, CLOSED_PORT).into(), timeout).await.is_reachable()
 }
 
 async fn connect_all(addresses: &[IpAddr]) -> Vec<(IpAddr, bool)> {
@@ -55,6 +50,7 @@ pub(super) struct Targets {
     gateways: Vec<IpAddr>,
 }
 
+/// This node's [`Targets`], with the time at which they were selected.
 pub(super) type TargetCache = Mutex<Option<(Instant, Targets)>>;
 
 impl Targets {
@@ -151,6 +147,7 @@ pub(crate) async fn probe(
     paths
 }
 
+/// Has one peer connect to this node's `targets`, and then connects to the peer's.
 async fn exchange(
     agent: &dyn MeshAgent,
     mesh: &MeshHandle,

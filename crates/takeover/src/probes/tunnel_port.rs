@@ -6,12 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nix::sys::socket::{setsockopt, sockopt};
-use tokio::net::UdpSocket;
 use weft_config::Config;
 use weft_dataplane::facts::overhead;
 use weft_dataplane::takeover::interface_mtus;
@@ -20,7 +18,7 @@ use weft_host::text::join_first;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_overlay::addresses::same_family_pair;
-use weft_overlay::probe::{Fragmentation, MIN_PROBE_LEN, Packet, configure_socket, udp_payload};
+use weft_overlay::probe::{MIN_PROBE_LEN, Packet, ProbeSocket, open_sender, udp_payload};
 use weft_proto::Family;
 use weft_proto::id::NodeId;
 use weft_proto::settings::EncryptionMode;
@@ -38,6 +36,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(300);
 /// Delay before binding the tunnel port is retried. The kernel frees the port of a deleted VXLAN
 /// device asynchronously, as after an undo.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Size of the listening socket's buffer. The default size holds a round only without jumbo frames.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const MAX_LISTED_PEERS: usize = 5;
 
@@ -66,14 +65,10 @@ fn tunnel_address(config: &Config, mesh: &MeshHandle, peer: NodeId) -> Option<Ip
     same_family_pair(own, theirs).map(|(_, address)| address).or(theirs.first().copied()).or(seen)
 }
 
-fn unspecified(ipv6: bool, port: u16) -> SocketAddr {
-    if ipv6 { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
-}
-
 /// Returns the size of the largest tunnel packet that this node would send to `peer`.
 fn full_size(config: &Config, mtus: &BTreeMap<IpAddr, u32>, peer: IpAddr) -> Option<u32> {
     // Connecting a UDP socket sends nothing; it looks up the route.
-    let socket = std::net::UdpSocket::bind(unspecified(peer.is_ipv6(), 0)).ok()?;
+    let socket = std::net::UdpSocket::bind((Family::of(peer).unspecified(), 0)).ok()?;
     socket.connect((peer, config.mesh_port)).ok()?;
     let uplink = *mtus.get(&socket.local_addr().ok()?.ip())?;
     let overhead = overhead(Family::of(peer), config.encryption);
@@ -92,8 +87,7 @@ pub(super) async fn send(
     let address = tunnel_address(config, mesh, peer)?;
     let mtus = machine::blocking(interface_mtus).await.ok()?.ok()?;
     let size = size.min(full_size(config, &mtus, address)?);
-    let socket = std::net::UdpSocket::bind(unspecified(address.is_ipv6(), 0)).ok()?;
-    configure_socket(&socket, Fragmentation::Allowed).ok()?;
+    let socket = open_sender(Family::of(address), 0).ok()?;
     let small = Packet::Request(nonce).encode(MIN_PROBE_LEN);
     let large = Packet::Request(!nonce).encode(udp_payload(address, size));
     for (port, _) in tunnel_ports(config) {
@@ -132,7 +126,7 @@ pub(crate) async fn check(config: &Config, mesh: &MeshHandle) -> Vec<String> {
     }
     let mut sockets = Vec::new();
     for (port, variable) in tunnel_ports(config) {
-        match listen(unspecified(ipv6, port)).await {
+        match listen((Family::from_flag(ipv6).unspecified(), port).into()).await {
             Ok(socket) => sockets.push(socket),
             Err(error) => {
                 return vec![format!(
@@ -149,8 +143,7 @@ pub(crate) async fn check(config: &Config, mesh: &MeshHandle) -> Vec<String> {
             let size: Option<u32> = call(mesh, probe.peer, &request, CALL_TIMEOUT).await?;
             Some(Probe { size: size?, ..probe.clone() })
         });
-        let sent: Vec<Probe> = join_all(requests).await.into_iter().flatten().collect();
-        pending = sent;
+        pending = join_all(requests).await.into_iter().flatten().collect();
         for delay in [Duration::ZERO, ARRIVAL_TIMEOUT] {
             tokio::time::sleep(delay).await;
             sockets.iter().for_each(|socket| drain(socket, &mut arrived));
@@ -168,28 +161,23 @@ pub(crate) async fn check(config: &Config, mesh: &MeshHandle) -> Vec<String> {
     describe(&tunnel_ports(config), &lost.collect::<Vec<_>>())
 }
 
-async fn listen(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    let socket = match UdpSocket::bind(address).await {
-        Ok(socket) => socket,
-        Err(_) => {
-            tokio::time::sleep(BIND_RETRY_DELAY).await;
-            UdpSocket::bind(address).await?
-        }
-    };
-    // If this fails, the default size still holds a round without jumbo frames.
-    let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
-    // The socket stays non-blocking, and is read regardless of the runtime's readiness events.
-    socket.into_std()
+async fn listen(address: SocketAddr) -> io::Result<ProbeSocket> {
+    let mut socket = ProbeSocket::bind(address);
+    if socket.is_err() {
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
+        socket = ProbeSocket::bind(address);
+    }
+    Ok(socket?.with_buffer_size(RECEIVE_BUFFER_BYTES))
 }
 
 /// Collects the nonces of the datagrams that wait in the socket.
-fn drain(socket: &std::net::UdpSocket, arrived: &mut BTreeSet<u64>) {
+fn drain(socket: &ProbeSocket, arrived: &mut BTreeSet<u64>) {
     /// Maximum number of datagrams that are read in one call. It bounds the work if something else
     /// sends to the port.
     const MAX_DATAGRAMS: usize = 4096;
     let mut header = [0; MIN_PROBE_LEN];
     for _ in 0..MAX_DATAGRAMS {
-        let Ok(length) = socket.recv(&mut header) else { return };
+        let Ok((length, _)) = socket.try_receive(&mut header) else { return };
         if let Some(Packet::Request(nonce)) = header.get(..length).and_then(Packet::decode) {
             arrived.insert(nonce);
         }
