@@ -20,11 +20,15 @@ const MAX_LISTED_NAMES: usize = 6;
 /// The test results of one node.
 #[derive(Debug, Clone)]
 pub struct Node {
+    /// The node's name.
     pub name: String,
+    /// The node's overlay addresses.
     pub overlay: Vec<IpAddr>,
     /// The node's response to the first step, or the error with which it dropped out at any step.
     pub participant: Result<Participant, StepError>,
+    /// The results of the traffic that the node sent.
     pub sent: SendResults,
+    /// The probes that the node received.
     pub arrivals: Arrivals,
 }
 
@@ -33,19 +37,26 @@ pub struct Node {
 pub struct Check {
     /// `nodes`, `small`, `large`, `pods`, `services`, `dns` or `outside`.
     pub check: &'static str,
+    /// Whether the check passed.
     pub result: CheckResult,
+    /// What the check found.
     pub message: String,
     /// The suggested fix. Commands are enclosed in backticks.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hint: String,
 }
 
+/// The result of a [`Check`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckResult {
+    /// The check passed.
     Ok,
+    /// The check found a problem.
     Failed,
+    /// The check could not run.
     Skipped,
+    /// Information that does not fail the test.
     Note,
 }
 
@@ -62,7 +73,9 @@ impl Check {
 /// The state of a test across all of its steps.
 #[derive(Debug, Clone, Default)]
 pub struct Test {
+    /// The nodes under test, including those that dropped out.
     pub nodes: Vec<Node>,
+    /// The traffic that every node sends.
     pub plan: Plan,
     /// The `--to` targets, each as the operator wrote it and as resolved.
     pub targets: Vec<(String, SocketAddr)>,
