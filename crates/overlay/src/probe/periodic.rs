@@ -1,4 +1,4 @@
-//! Schedules the periodic probes, and derives a verdict on the path to each peer from their results.
+//! Schedules the periodic probes, and derives a verdict on each path from their results.
 //! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};

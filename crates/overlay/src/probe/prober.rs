@@ -126,7 +126,7 @@ impl Prober {
         due.map(|address| self.add(now, address, nonce(), Subscriber::Meter)).collect()
     }
 
-    /// Probes `address` from the next tick on, until it replies or the returned receiver is dropped.
+    /// Probes `address` from the next tick on, until it replies or the receiver is dropped.
     pub(super) fn check_tunnel(
         &mut self,
         now: Duration,

@@ -93,7 +93,7 @@ pub(crate) fn port_index(nonce: u64) -> usize {
     (nonce % SOURCE_PORTS as u64) as usize
 }
 
-/// Prefers consecutive ports below an ephemeral one, because XOR and CRC hashes spread those evenly.
+/// Prefers consecutive ports below an ephemeral one: XOR and CRC hashes spread those evenly.
 fn open_source_ports(family: Family) -> io::Result<Vec<UdpSocket>> {
     let first = open_sender(family, 0)?;
     let base = first.local_addr()?.port();
