@@ -308,9 +308,8 @@ fn sibling_modules_have_no_import_cycles() -> io::Result<()> {
     // Cargo and nextest set the variable. Without them, run the test in the workspace root.
     let tests = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| "tests".into());
     let workspace = Path::new(&tests).join("..");
-    let mut roots = crate_roots(&workspace)?;
+    let roots = crate_roots(&workspace)?;
     assert!(roots.len() > 12, "too few crates: {roots:?}");
-    roots.retain(|root| !root.starts_with("crates/bpf"));
     let mut cycles = Vec::new();
     for root in roots {
         cycles.extend(find_cycles(&root, &|file| std::fs::read_to_string(workspace.join(file)))?);
