@@ -198,7 +198,7 @@ async fn run_consensus(agent: &StartingBackend, session: u64) -> Result<()> {
     let ledger = consensus.ledger();
     let (ipam, found) = open_leases(config, me, &ledger).await?;
     let guard = identity_guard(config, mesh, consensus, ipam, &ledger, &found);
-    guard.close(me);
+    guard.suspend_until_verified(me);
     guard.run(|_| {}).await;
     Ok(())
 }

@@ -187,7 +187,7 @@ pub(crate) async fn wire(
 
     let guard =
         identity_guard(&config, &mesh, consensus.clone(), ipam.clone(), &ledger, &journal_contents);
-    guard.close(me);
+    guard.suspend_until_verified(me);
     tasks.add(duplicate_identity::watch(conditions.clone(), guard));
 
     let net: Arc<dyn PeerNet> = Arc::new(mesh.clone());

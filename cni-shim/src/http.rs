@@ -14,9 +14,9 @@ use nix::unistd::geteuid;
 use weft_proto::ports;
 
 /// Maximum size of a response body.
-const MAX_BODY: usize = 1 << 20;
+const MAX_BODY_BYTES: usize = 1 << 20;
 /// Maximum size of the status line and headers.
-const MAX_HEAD: usize = 16 << 10;
+const MAX_HEADER_BYTES: usize = 16 << 10;
 
 /// An HTTP request.
 #[derive(Debug)]
@@ -231,7 +231,7 @@ enum Framing {
 /// data will arrive.
 pub fn parse(buffer: &[u8], closed: bool) -> Result<Option<Response>, HttpError> {
     let Some(end) = buffer.windows(4).position(|w| w == b"\r\n\r\n") else {
-        if closed || buffer.len() > MAX_HEAD {
+        if closed || buffer.len() > MAX_HEADER_BYTES {
             return Err(HttpError::Malformed("the headers are incomplete"));
         }
         return Ok(None);
@@ -252,7 +252,7 @@ pub fn parse(buffer: &[u8], closed: bool) -> Result<Option<Response>, HttpError>
         let Some((name, value)) = line.split_once(':') else { continue };
         let value = value.trim();
         if name.eq_ignore_ascii_case("content-length") {
-            let length = value.parse().ok().filter(|n| *n <= MAX_BODY);
+            let length = value.parse().ok().filter(|n| *n <= MAX_BODY_BYTES);
             framing = Framing::Length(
                 length.ok_or(HttpError::Malformed("the Content-Length is invalid"))?,
             );
@@ -265,7 +265,7 @@ pub fn parse(buffer: &[u8], closed: bool) -> Result<Option<Response>, HttpError>
         }
     }
     let rest = &buffer[end + 4..];
-    if rest.len() > MAX_BODY + MAX_HEAD {
+    if rest.len() > MAX_BODY_BYTES + MAX_HEADER_BYTES {
         return Err(HttpError::Malformed("it is too long"));
     }
     let body = match framing {
@@ -288,7 +288,7 @@ fn dechunk(mut rest: &[u8]) -> Result<Option<Vec<u8>>, HttpError> {
             .ok()
             .map(|text| text.split(';').next().unwrap_or_default().trim())
             .and_then(|text| usize::from_str_radix(text, 16).ok())
-            .filter(|size| body.len() + size.min(&(MAX_BODY + 1)) <= MAX_BODY)
+            .filter(|size| body.len() + size.min(&(MAX_BODY_BYTES + 1)) <= MAX_BODY_BYTES)
             .ok_or(HttpError::Malformed("a chunk size is invalid"))?;
         if size == 0 {
             return Ok(Some(body));

@@ -24,7 +24,7 @@ use weft_proto::cni::{CniError, Command, Conf, Env, SpecVersion, code};
 
 /// Maximum size of the CNI configuration on standard input. A GC call that lists ten thousand
 /// attachments has about 1 MiB.
-const MAX_INPUT: u64 = 16 << 20;
+const MAX_STDIN_BYTES: u64 = 16 << 20;
 
 const SUCCESS: u8 = 0;
 const FAILURE: u8 = 1;
@@ -61,12 +61,12 @@ fn handle_call(arguments: &[&OsStr]) -> u8 {
         _ => None,
     };
     let mut input = Vec::new();
-    let read = io::stdin().lock().take(MAX_INPUT + 1).read_to_end(&mut input);
+    let read = io::stdin().lock().take(MAX_STDIN_BYTES + 1).read_to_end(&mut input);
     let result = match read {
         Err(error) => Err(CniError::new(code::IO, format!("cannot read standard input: {error}"))),
-        Ok(length) if length as u64 > MAX_INPUT => Err(CniError::new(
+        Ok(length) if length as u64 > MAX_STDIN_BYTES => Err(CniError::new(
             code::DECODE,
-            format!("standard input is longer than {MAX_INPUT} bytes"),
+            format!("standard input is longer than {MAX_STDIN_BYTES} bytes"),
         )),
         Ok(_) => env.and_then(|env| dispatch(&env, as_loopback, early, &input, &get, start)),
     };

@@ -465,8 +465,8 @@ fn check_sees_what_is_missing() {
         node.state()
             .leases
             .insert("a/eth0".into(), (vec!["10.32.0.1".parse().unwrap()], json!({})));
-        let again = node.add("a", &pod).ok();
-        assert_eq!(again["ips"], result["ips"]);
+        let second_add = node.add("a", &pod).ok();
+        assert_eq!(second_add["ips"], result["ips"]);
         check().ok();
     }
     node.state().leases.clear();

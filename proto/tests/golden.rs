@@ -328,8 +328,8 @@ fn decode_all(payload: &[u8]) {
     fn one<M: Message + PartialEq + Debug>(payload: &[u8]) {
         let frame = Frame { kind: M::KIND, version: M::VERSION, payload: payload.to_vec() };
         if let Ok(message) = frame.decode::<M>() {
-            let again = Frame::new(&message).unwrap();
-            assert_eq!(again.decode::<M>(), Ok(message));
+            let reencoded = Frame::new(&message).unwrap();
+            assert_eq!(reencoded.decode::<M>(), Ok(message));
         }
     }
     one::<Hello>(payload);

@@ -288,8 +288,8 @@ fn ordinary_spellings_are_understood() {
             let shown = config.values.iter().find(|value| value.name == name).unwrap();
             assert_eq!(shown.value, meaning, "{name}={spelling}");
             // The displayed value must be valid input.
-            let again = parse([(name, meaning)]).unwrap();
-            assert_eq!(again.values.iter().find(|value| value.name == name), Some(shown));
+            let reparsed = parse([(name, meaning)]).unwrap();
+            assert_eq!(reparsed.values.iter().find(|value| value.name == name), Some(shown));
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::handles::Controller;
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between recomputations of the Raft voters and the members that would become voters
 /// next. Each one iterates over all members.
-const ELECTORATE_INTERVAL: Duration = Duration::from_secs(5);
+const VOTER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of potential future voters whose Nodes are checked for a planned removal, in addition to
 /// the voters' Nodes.
 const CANDIDATE_COUNT: usize = 3;
@@ -80,7 +80,7 @@ pub(crate) async fn watch(controller: &Arc<Controller>, ctx: &KubeContext, nodes
             continue;
         }
         let now = Instant::now();
-        if found_at.is_none_or(|at| now.saturating_duration_since(at) >= ELECTORATE_INTERVAL) {
+        if found_at.is_none_or(|at| now.saturating_duration_since(at) >= VOTER_REFRESH_INTERVAL) {
             (electorate, found_at) =
                 (controller.consensus.voters_and_candidates(CANDIDATE_COUNT), Some(now));
             tracker.0.retain(|node, _| electorate.contains(node));

@@ -603,10 +603,12 @@ async fn has_moved(ctx: &KubeContext, mine: ClusterId) -> Option<bool> {
     ctx.kube.own_node().await.ok()?.map(|node| node.requested_cluster() != Some(mine))
 }
 
-/// Handles a record that names another cluster. A node leaves its own cluster, once no pod needs an
-/// address from it, in two cases: it bootstrapped too late and is the only member, or its machine
-/// has moved from another Kubernetes cluster. Otherwise the operator decides, because the record
-/// may be what is wrong. The operator confirms the record by annotating the Node.
+/// Handles a cluster record (the `weft` ConfigMap) that names another weft cluster.
+///
+/// A node leaves its own cluster, once no pod needs an address from it, in two cases: it
+/// bootstrapped too late and is the only member, or its machine has moved from another Kubernetes
+/// cluster. Otherwise the operator decides, because the record may be what is wrong. The operator
+/// confirms the record by annotating the Node.
 ///
 /// `superseded` is true if members of this cluster are alive at the recorded cluster's addresses.
 /// The record is then the older of the two, and was restored from a backup, possibly along with the

@@ -212,11 +212,11 @@ fn plan_sysctls(
     // routes that it learned from router advertisements.
     let (first, rest): (Vec<_>, Vec<_>) =
         desired.sysctls.iter().partition(|(path, _)| path.ends_with("/accept_ra"));
-    let wrong = first.into_iter().chain(rest).filter(|(path, value)| {
+    let mismatched = first.into_iter().chain(rest).filter(|(path, value)| {
         // Skip sysctls that do not exist, as on a kernel without IPv6.
         is_new(path) || current.sysctls.get(*path).is_some_and(|found| found != *value)
     });
-    wrong.map(|(path, value)| Op::SetSysctl(path.clone(), value.clone())).collect()
+    mismatched.map(|(path, value)| Op::SetSysctl(path.clone(), value.clone())).collect()
 }
 
 /// Returns the host prefixes of the wired pods. A route to a remote block must not replace their

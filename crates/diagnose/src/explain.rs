@@ -14,8 +14,8 @@ use crate::relay::resolve;
 
 const MAX_LISTED_ENDPOINTS: usize = 4;
 
-/// Explains which network policies allow or deny a connection. For a service, returns the
-/// explanation of its worst endpoint.
+/// Explains which network policies allow or deny a connection. For a Service, explains the endpoint
+/// with the most restrictive verdict: denied, then unknown, then allowed.
 pub(crate) async fn explain(
     diagnostics: &Diagnostics,
     question: ExplainQuery,

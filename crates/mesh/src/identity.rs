@@ -179,8 +179,8 @@ mod tests {
         let dir = TempDir::new();
         let path = dir.join("state").join("key");
         let first = Identity::load_or_create(&path).unwrap();
-        let again = Identity::load_or_create(&path).unwrap();
-        assert_eq!(first.node(), again.node());
+        let reloaded = Identity::load_or_create(&path).unwrap();
+        assert_eq!(first.node(), reloaded.node());
         let open = std::fs::Permissions::from_mode(0o644);
         std::fs::set_permissions(&path, open).unwrap();
         assert_eq!(Identity::load_or_create(&path).unwrap().node(), first.node());
@@ -193,8 +193,8 @@ mod tests {
     fn tunnel_secret_is_stable_and_derived_with_hkdf() {
         let identity = Identity::generate().unwrap();
         let secret = identity.tunnel_secret();
-        let again = Identity::from_pkcs8(identity.pkcs8().to_vec()).unwrap();
-        assert_eq!(again.tunnel_secret(), secret);
+        let reloaded = Identity::from_pkcs8(identity.pkcs8().to_vec()).unwrap();
+        assert_eq!(reloaded.tunnel_secret(), secret);
         assert_ne!(Identity::generate().unwrap().tunnel_secret(), secret);
         let mut expected = [0; 32];
         let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(identity.pkcs8());

@@ -24,7 +24,7 @@ use crate::connect::{self, CLOSED_PORT};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3300);
 /// Number of parallel TCP connection attempts to a node's kernel. Their source ports differ, so one
 /// dead link of a bundle does not drop all.
-const ATTEMPTS: usize = 3;
+const CONNECT_ATTEMPTS: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time between two background checks of whether a node's kernel responds.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -54,7 +54,12 @@ impl KernelChecker {
         theirs.retain(|ip| ledger.blocks_of(node).any(|block| block.prefix.contains(ip)));
         let (_, address) = same_family_pair(&own, &theirs)?;
         let attempt = |_| connect::try_tcp(&own, (address, CLOSED_PORT).into(), CONNECT_TIMEOUT);
-        Some(join_all((0..ATTEMPTS).map(attempt)).await.iter().any(connect::Outcome::is_reachable))
+        Some(
+            join_all((0..CONNECT_ATTEMPTS).map(attempt))
+                .await
+                .iter()
+                .any(connect::Outcome::is_reachable),
+        )
     }
 
     /// Records in the status of each unresponsive member whether its kernel answered the last

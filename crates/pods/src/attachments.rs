@@ -38,7 +38,7 @@ impl Attachments {
     /// CNI ADD: allocates the addresses, and waits until the routes, the anti-spoofing rules and
     /// the network policy of the pod are in the kernel.
     async fn add(&self, request: AttachRequest) -> Result<Attachment, BackendError> {
-        let _busy = IpamService::lock_attachment(&self.ipam, &request.key)?;
+        let _attachment_lock = IpamService::lock_attachment(&self.ipam, &request.key)?;
         if let Some(why) = host_port_conflict(&self.config, &request.port_mappings) {
             return Err(BackendError::Conflict(why));
         }
@@ -205,14 +205,16 @@ fn host_port_conflict(config: &Config, requested: &[PortMapping]) -> Option<Stri
         ("MESH_PORT", "udp", mesh, IpAddr::from(Ipv6Addr::UNSPECIFIED)),
         ("HTTP_ADDR", "tcp", http.port(), http.ip()),
     ];
-    let (variable, protocol, port, _) = own.into_iter().find(|(_, protocol, port, at)| {
-        let overlaps = |on: IpAddr| on.is_unspecified() || at.is_unspecified() || on == *at;
-        requested.iter().any(|it| {
-            it.host_port == *port
-                && it.protocol.eq_ignore_ascii_case(protocol)
-                && it.host_ip.is_none_or(overlaps)
-        })
-    })?;
+    let (variable, protocol, port, _) =
+        own.into_iter().find(|(_, protocol, port, listen_ip)| {
+            let overlaps =
+                |on: IpAddr| on.is_unspecified() || listen_ip.is_unspecified() || on == *listen_ip;
+            requested.iter().any(|it| {
+                it.host_port == *port
+                    && it.protocol.eq_ignore_ascii_case(protocol)
+                    && it.host_ip.is_none_or(overlaps)
+            })
+        })?;
     Some(format!(
         "host port {port}/{protocol} is used by the weft agent ({variable}); choose another port"
     ))
@@ -225,7 +227,7 @@ impl AttachmentBackend for Attachments {
 
     fn detach(&self, key: AttachmentKey) -> BoxFuture<'_, Result<bool, BackendError>> {
         Box::pin(async move {
-            let _busy = IpamService::lock_attachment(&self.ipam, &key)?;
+            let _attachment_lock = IpamService::lock_attachment(&self.ipam, &key)?;
             let existed = !self.ipam.release(&key)?.is_empty();
             self.publisher.publish_leases();
             if existed {

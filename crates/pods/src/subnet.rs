@@ -106,11 +106,11 @@ impl AddressClaims {
                 )));
             };
             tried.push(address);
-            let got = match owner {
+            let acquired = match owner {
                 Some(owner) => self.request_transfer(owner, address, left()).await,
                 None => self.claim_block(address, left()).await.map(drop),
             };
-            match got {
+            match acquired {
                 Ok(()) => {}
                 Err(BackendError::NotReady(why) | BackendError::Conflict(why)) => {
                     rejection = Some(why);

@@ -188,7 +188,7 @@ impl DropLogLimiter {
     const MAX_BACKOFF: Duration = Duration::from_secs(3600);
     /// Number of log lines about denied packets that all sources together may cause in a burst.
     /// After that, the limit is one line per `LINE_INTERVAL`.
-    const BURST: u32 = 100;
+    const LINE_BURST: u32 = 100;
     const LINE_INTERVAL: Duration = Duration::from_secs(10);
     /// One source gets the global limit on log lines about denied packets divided by this, so that
     /// a port scan cannot hide other sources.
@@ -207,11 +207,11 @@ impl DropLogLimiter {
         };
         let (interval, burst) = (
             Self::LINE_INTERVAL * Self::SOURCE_SHARE_DIVISOR,
-            Self::BURST / Self::SOURCE_SHARE_DIVISOR,
+            Self::LINE_BURST / Self::SOURCE_SHARE_DIVISOR,
         );
         let is_limited = |source: &TokenBucket| !source.wait_time(interval, burst, now).is_zero();
         if self.sources.get(&packet.from).is_some_and(is_limited)
-            || self.budget.take(Self::LINE_INTERVAL, Self::BURST, now).is_err()
+            || self.budget.take(Self::LINE_INTERVAL, Self::LINE_BURST, now).is_err()
         {
             return false;
         }

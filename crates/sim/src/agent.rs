@@ -163,7 +163,7 @@ impl Agent {
             ipam: Arc::clone(&ipam),
             was_down: !found.intact,
         };
-        guard.close(settings.me);
+        guard.suspend_until_verified(settings.me);
         let registry: Arc<dyn LedgerClient> = Arc::new(CheckedClient {
             inner: ConsensusLedgerClient(consensus.clone()),
             me: settings.me,
@@ -286,8 +286,8 @@ async fn ensure_own_address(world: &World, agent: &Agent, ledger: &Ledger) -> Re
         agent.ipam.release_one(&key, address).map_err(|e| e.to_string())?;
     }
     let facts = LeaseMetadata::default();
-    let got = agent.ipam.allocate(&key, Family::V4, None, &facts, ACQUIRE_TIMEOUT).await;
-    let (address, existed) = got.map_err(|e| e.to_string())?;
+    let allocation = agent.ipam.allocate(&key, Family::V4, None, &facts, ACQUIRE_TIMEOUT).await;
+    let (address, existed) = allocation.map_err(|e| e.to_string())?;
     if !existed {
         check_new_lease(world, agent, address);
     }

@@ -75,8 +75,9 @@ async fn lose_majority(world: &Arc<World>, survivor: usize) -> Option<Vec<usize>
         return None;
     }
     let cluster = world.checker.newest().cluster();
-    let knows = world.agent(survivor).is_some_and(|a| a.consensus.ledger().cluster() == cluster);
-    if cluster.is_none() || !knows {
+    let is_in_cluster =
+        world.agent(survivor).is_some_and(|a| a.consensus.ledger().cluster() == cluster);
+    if cluster.is_none() || !is_in_cluster {
         return None;
     }
     // All agents must also know of any earlier recovery, which changed the voters. In particular,

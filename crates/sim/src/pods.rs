@@ -180,8 +180,8 @@ impl Node {
 async fn attach(world: &World, agent: &Arc<Agent>, key: &AttachmentKey) -> Result<IpAddr, String> {
     let _guard = IpamService::lock_attachment(&agent.ipam, key).map_err(|e| e.to_string())?;
     let facts = pod_metadata(key);
-    let got = agent.ipam.allocate(key, Family::V4, None, &facts, ADD_TIMEOUT).await;
-    let (address, existed) = got.map_err(|e| e.to_string())?;
+    let allocation = agent.ipam.allocate(key, Family::V4, None, &facts, ADD_TIMEOUT).await;
+    let (address, existed) = allocation.map_err(|e| e.to_string())?;
     if !existed {
         check_new_lease(world, agent, address);
     }

@@ -321,9 +321,9 @@ fn write_weave_aliases(out: &mut MetricsWriter, status: &Status, api: &StatsSnap
     let is_encrypted =
         |c: &&ConnectionStatus| c.is_established() && encrypted.is_encrypted(c) == Some(true);
     for state in ["connecting", "established", "failed", "pending", "retrying"] {
-        let those = mesh.connections.iter().filter(|c| c.state == state && !is_encrypted(c));
+        let unencrypted = mesh.connections.iter().filter(|c| c.state == state && !is_encrypted(c));
         let labels = [("state", state), ("type", FASTDP), ("encryption", "")];
-        out.sample("weave_connections", &labels, those.count() as f64);
+        out.sample("weave_connections", &labels, unencrypted.count() as f64);
     }
     if status.encryption.is_some() {
         let labels = [("state", "established"), ("type", FASTDP), ("encryption", "yes")];

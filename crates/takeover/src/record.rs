@@ -79,7 +79,8 @@ impl TakeoverRecord {
         NetworkKind::from_plugin(&self.plugin).unwrap_or(NetworkKind::Flannel)
     }
 
-    /// Returns this node's share of the pod CIDR.
+    /// Returns the subnets of the pod CIDR that the previous CNI plugin assigned to this node.
+    /// Defaults to the gateway's subnet.
     pub(crate) fn parts(&self) -> Vec<IpNet> {
         if self.parts.is_empty() { vec![self.gateway.trunc()] } else { self.parts.clone() }
     }

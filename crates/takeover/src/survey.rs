@@ -91,9 +91,9 @@ pub(crate) fn with_stable_layout(
     mut read_layout: impl FnMut() -> anyhow::Result<Layout>,
     make_plan: impl Fn(&Layout) -> anyhow::Result<Plan>,
 ) -> anyhow::Result<Plan> {
-    const MAX_REPEATS: usize = 32;
+    const MAX_SURVEY_RETRIES: usize = 32;
     let mut layout = read_layout()?;
-    for _ in 0..MAX_REPEATS {
+    for _ in 0..MAX_SURVEY_RETRIES {
         let plan = make_plan(&layout)?;
         if plan.obstacles.is_empty() {
             return Ok(plan);

@@ -49,7 +49,8 @@ pub(crate) fn hand_back_addresses(
     record.kind().hand_back(config, record, &running_pods(config, record, live)?)
 }
 
-/// Lists the old network's pods, and those of weft's that are `live`.
+/// Returns the pods that are still attached to the previous CNI plugin, and the pods attached to
+/// weft for which `live` returns true.
 fn running_pods(
     config: &Config,
     record: &TakeoverRecord,

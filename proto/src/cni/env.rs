@@ -253,9 +253,9 @@ mod tests {
         assert!(call("DEL", "IgnoreUnknown=true;IP=10.32.0.9").is_ok());
         assert!(call("ADD", "IgnoreUnknown=true;IP=").is_ok());
         // `podman network reload` passes the container's previous address.
-        let again = "IgnoreUnknown=1;K8S_POD_NAME=web;MAC=0a:58:0a:20:00:09;IP=10.32.0.";
-        assert!(call("ADD", &format!("{again}9")).is_ok());
-        assert!(call("ADD", &format!("{again}8")).is_err());
+        let args_prefix = "IgnoreUnknown=1;K8S_POD_NAME=web;MAC=0a:58:0a:20:00:09;IP=10.32.0.";
+        assert!(call("ADD", &format!("{args_prefix}9")).is_ok());
+        assert!(call("ADD", &format!("{args_prefix}8")).is_err());
     }
 
     /// With `tuning` in the plugin list, the container would get that MAC and have no connectivity.

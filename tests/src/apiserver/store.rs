@@ -358,8 +358,8 @@ mod tests {
         assert_eq!(store.delete(key("p"), None, None, NOW).unwrap_err().reason, "NotFound");
         assert_eq!(store.update(key("p"), pod(2)).unwrap_err().reason, "NotFound");
 
-        let again = store.create(key("p"), pod(1), NOW).unwrap();
-        assert_ne!(again["metadata"]["uid"], first["metadata"]["uid"]);
+        let recreated = store.create(key("p"), pod(1), NOW).unwrap();
+        assert_ne!(recreated["metadata"]["uid"], first["metadata"]["uid"]);
         let other = Store::new(8).create(key("p"), pod(1), NOW).unwrap();
         assert_ne!(other["metadata"]["uid"], first["metadata"]["uid"]);
     }

@@ -128,8 +128,8 @@ fn five_thousand_nodes_cause_no_request_storm() -> Result {
     let watched = total_watches(cluster.api()?);
     cluster.api()?.close_watches();
     wait_until("the watches to be reestablished", WAIT_TIMEOUT, || {
-        let again = cluster.api()?.counts().since(&before).of(Verb::Watch, "nodes");
-        Ok(again.requests >= VOTERS && total_watches(cluster.api()?) >= watched)
+        let new_watches = cluster.api()?.counts().since(&before).of(Verb::Watch, "nodes");
+        Ok(new_watches.requests >= VOTERS && total_watches(cluster.api()?) >= watched)
     })?;
     let delta = cluster.api()?.counts().since(&before);
     println!("connections broke:\n{delta}");

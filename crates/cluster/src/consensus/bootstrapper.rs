@@ -34,11 +34,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const ELECTION_STAGGER_DELAY: Duration = Duration::from_millis(700);
 /// Maximum number of members that are queried for their bootstrap state at a time. Nodes with a
 /// bootstrap seat (an initial voter slot) come first.
-const MAX_QUERIED: usize = 64;
+const MAX_QUERIED_MEMBERS: usize = 64;
 /// Maximum number of members that a node without a bootstrap seat (an initial voter slot) queries
 /// for their bootstrap state at a time. Without this lower limit, 100 nodes that start together
 /// would all connect to each other, and on slow machines every handshake would time out.
-const MAX_QUERIED_WITHOUT_SEAT: usize = 16;
+const MAX_QUERIED_MEMBERS_WITHOUT_SEAT: usize = 16;
 /// Timeout for this node's `Join` proposal.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before an evicted node rejoins: after the first eviction, the second, and all later ones.
@@ -214,11 +214,11 @@ impl Core {
         let (mut nodes, others): (Vec<_>, Vec<_>) = all.partition(has_seat);
         if plan.own_seat.is_some() {
             nodes.extend(others);
-            nodes.truncate(MAX_QUERIED);
+            nodes.truncate(MAX_QUERIED_MEMBERS);
         } else {
             let neighbours: BTreeSet<NodeId> = self.net.neighbors().into_iter().collect_tree();
             nodes.extend(others.into_iter().filter(|node| neighbours.contains(node)));
-            nodes.truncate(MAX_QUERIED_WITHOUT_SEAT);
+            nodes.truncate(MAX_QUERIED_MEMBERS_WITHOUT_SEAT);
         }
         nodes
     }
@@ -401,12 +401,19 @@ mod tests {
     #[test]
     fn rejoin_delay_grows_with_repeated_evictions() {
         let mut evictions = Evictions::default();
-        let soon = EVICTION_RESET_PERIOD / 2;
+        let short_period = EVICTION_RESET_PERIOD / 2;
         let quarantine = Duration::from_secs(600);
-        let all = [soon, soon, soon, soon, EVICTION_RESET_PERIOD, soon];
+        let all = [
+            short_period,
+            short_period,
+            short_period,
+            short_period,
+            EVICTION_RESET_PERIOD,
+            short_period,
+        ];
         let all = all.map(|for_| evictions.next_delay(for_, quarantine).as_secs());
         assert_eq!(all, [0, 60, 300, 300, 0, 60]);
-        let delay = evictions.next_delay(soon, quarantine / 10);
+        let delay = evictions.next_delay(short_period, quarantine / 10);
         assert_eq!(delay.as_secs(), 30, "the node must rejoin before its addresses are reassigned");
     }
 }

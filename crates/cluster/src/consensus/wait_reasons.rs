@@ -10,7 +10,7 @@ use super::bootstrap::{BootstrapPlan, PeerResponse, seat_of_address, truncate_me
 
 /// Maximum number of nodes or peer list entries named in one message about a blocked bootstrap. The
 /// rest are only counted.
-const MAX_LISTED: usize = 5;
+const MAX_LISTED_NODES: usize = 5;
 /// Common ending of the hints that tell the operator to correct the member list.
 const RESTART_HINT: &str = "use the same list on every node, then restart the agents";
 
@@ -56,8 +56,8 @@ pub(crate) struct QueryRound<'a> {
 /// Formats the first few names in sorted order, followed by the number of the others.
 pub(super) fn format_names<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let names: BTreeSet<&str> = names.into_iter().collect_tree();
-    let more = names.len().saturating_sub(MAX_LISTED);
-    let shown = names.into_iter().take(MAX_LISTED).collect::<Vec<_>>().join(", ");
+    let more = names.len().saturating_sub(MAX_LISTED_NODES);
+    let shown = names.into_iter().take(MAX_LISTED_NODES).collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{shown} and {more} more") } else { shown }
 }
 
@@ -128,7 +128,7 @@ impl QueryRound<'_> {
             None => "waiting for the bootstrap nodes to form the cluster".to_owned(),
         };
         let reason = |entry: &&str| self.peer(entry)?.as_ref().err().map(String::as_str);
-        let reasons: Vec<&str> = missing.iter().filter_map(reason).take(MAX_LISTED).collect();
+        let reasons: Vec<&str> = missing.iter().filter_map(reason).take(MAX_LISTED_NODES).collect();
         let all = format_names(missing.iter().copied());
         let mut why = format!("{progress}; missing {all}");
         if !reasons.is_empty() {

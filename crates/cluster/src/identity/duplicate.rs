@@ -151,7 +151,7 @@ impl IdentityGuard {
     /// Suspends voting and allocation if the node has peers to check with, or is marked as a
     /// duplicate. Must be called before any address is allocated and before any vote request can
     /// arrive.
-    pub fn close(&self, me: NodeId) {
+    pub fn suspend_until_verified(&self, me: NodeId) {
         let has_peers = self.consensus.ledger().members().any(|(node, _)| node != me);
         if has_peers || self.mesh.duplicate_identity().borrow().is_some() {
             self.consensus.set_suspended(true);
@@ -311,7 +311,7 @@ mod tests {
         let report_head = || consensus.on_head(peer, LedgerHead { cluster, index: 0 });
         report_head();
         assert!(consensus.has_caught_up());
-        guard.close(node.id);
+        guard.suspend_until_verified(node.id);
         tokio::spawn(guard.run(|_| {}));
         let closed = || matches!(ipam.gate(), AllocationGate::Closed(_));
         until("the gate is closed", closed).await;
@@ -345,7 +345,7 @@ mod tests {
             let mesh = Arc::new(Peers(watch::Sender::new(None), false.into()));
             let guard = guard(&node, Arc::clone(&mesh), was_down);
             let (consensus, ipam) = (guard.consensus.clone(), Arc::clone(&guard.ipam));
-            guard.close(node.id);
+            guard.suspend_until_verified(node.id);
             tokio::spawn(guard.run(|_| {}));
             tokio::time::sleep(Duration::from_secs(5)).await;
             assert_eq!(
@@ -373,7 +373,7 @@ mod tests {
         world.start(&mut node).await.unwrap();
         let guard = guard(&node, Arc::new(Peers(watch::Sender::new(None), true.into())), true);
         let consensus = guard.consensus.clone();
-        guard.close(node.id);
+        guard.suspend_until_verified(node.id);
         tokio::spawn(guard.run(|_| {}));
         let others = || consensus.other_voters().is_some_and(|others| !others.is_empty());
         until("it knows the other voters", others).await;

@@ -107,9 +107,9 @@ mod tests {
             PendingTransfer { prefix: "10.0.0.4/30".parse().unwrap(), to: NodeId([7; 16]) };
         let transfers = PendingTransfers::open(&path).unwrap();
         transfers.add(transfer).unwrap();
-        let again = PendingTransfers::open(&path).unwrap();
-        assert_eq!(again.list(), [transfer]);
-        again.remove(transfer).unwrap();
+        let reopened = PendingTransfers::open(&path).unwrap();
+        assert_eq!(reopened.list(), [transfer]);
+        reopened.remove(transfer).unwrap();
         assert!(PendingTransfers::open(&path).unwrap().list().is_empty());
         for corrupt in ["", "{", "[] \t\n"] {
             fs::write(&path, corrupt).unwrap();

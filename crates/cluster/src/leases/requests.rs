@@ -374,15 +374,15 @@ impl IpamService {
         if let Some(why) = state.leaving.why() {
             return Err(BackendError::NotReady(why.to_owned()).into());
         }
-        let had = state.table.addresses(key).contains(&address);
+        let was_leased = state.table.addresses(key).contains(&address);
         match &state.gate {
-            AllocationGate::Closed(why) if !had => {
+            AllocationGate::Closed(why) if !was_leased => {
                 return Err(BackendError::NotReady(why.clone()).into());
             }
-            AllocationGate::Verifying if !had => return Err(verifying_error().into()),
+            AllocationGate::Verifying if !was_leased => return Err(verifying_error().into()),
             _ => {}
         }
-        if had { Ok(()) } else { self.lease_address(&mut state, key, address, metadata) }
+        if was_leased { Ok(()) } else { self.lease_address(&mut state, key, address, metadata) }
     }
 
     /// Releases all addresses of `key` and returns them.

@@ -38,7 +38,7 @@ pub(crate) fn drop_invalid(ranges: &[IpNet], config: &DataplaneConfig, add: &mut
     }
     let has_exemptions = !config.no_masquerade_cidrs.is_empty();
     if has_exemptions {
-        return_for(config.no_masquerade_cidrs.iter().copied(), INVALID_CHAIN, add);
+        add_return_rules(config.no_masquerade_cidrs.iter().copied(), INVALID_CHAIN, add);
         add(INVALID_CHAIN, Rule::default().verdict(NF_DROP, None));
     }
     let (verdict, target) =
@@ -52,8 +52,8 @@ pub(crate) fn drop_invalid(ranges: &[IpNet], config: &DataplaneConfig, add: &mut
     }
 }
 
-/// Adds rules to `chain` that return for packets to these destinations.
-fn return_for(
+/// Adds an nftables `return` rule for each destination, so its packets skip the rest of `chain`.
+fn add_return_rules(
     destinations: impl Iterator<Item = IpNet>,
     chain: &'static str,
     add: &mut AddRule<'_>,
@@ -84,7 +84,7 @@ pub(crate) fn masquerade(
     let multicast6 =
         IpNet::new(IpAddr::from([0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]), 8);
     let inside = ranges.iter().copied().chain([net([224, 0, 0, 0], 4)]).chain(multicast6.ok());
-    return_for(inside.chain(config.no_masquerade_cidrs.iter().copied()), "outside", add);
+    add_return_rules(inside.chain(config.no_masquerade_cidrs.iter().copied()), "outside", add);
     reserved.sort_unstable();
     let udp = || Rule::default().l4proto(IPPROTO_UDP);
     let longest = longest_free_range(&reserved);

@@ -27,10 +27,10 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(5);
 /// Probe budget for a test's first pass, which covers all paths: rounds times paths, across the
 /// whole cluster. The number of paths grows quadratically with the number of nodes, and the nodes
 /// may be VMs on a single host.
-const FIRST_PASS_BUDGET: usize = 7500;
+const FIRST_PASS_PROBE_BUDGET: usize = 7500;
 /// Probe budget for a test's second pass: rounds times paths, per node. The second pass probes only
 /// the paths that lost probes in the first.
-const SECOND_PASS_BUDGET: usize = 1500;
+const SECOND_PASS_PROBE_BUDGET: usize = 1500;
 /// How long to wait for the next probe reply, in a test's first and second pass. Twice the highest
 /// RTT is added to this.
 const IDLE_TIMEOUTS: [Duration; 2] = [Duration::from_millis(400), Duration::from_millis(700)];
@@ -247,8 +247,9 @@ impl Run {
         let peers = peers.iter().filter(|(at, _)| other(*at));
         let peers: Vec<_> = peers.map(|(at, peer_mtu)| (*at, mtu.min(*peer_mtu))).collect();
         let mut pending = peers.clone();
-        let first = (FIRST_PASS_BUDGET / peers.len().max(1), 1, IDLE_TIMEOUTS[0]);
-        for (budget, min_rounds, idle_timeout) in [first, (SECOND_PASS_BUDGET, 2, IDLE_TIMEOUTS[1])]
+        let first = (FIRST_PASS_PROBE_BUDGET / peers.len().max(1), 1, IDLE_TIMEOUTS[0]);
+        for (budget, min_rounds, idle_timeout) in
+            [first, (SECOND_PASS_PROBE_BUDGET, 2, IDLE_TIMEOUTS[1])]
         {
             let Some(rounds) = budget.checked_div(pending.len()) else { break };
             self.search_mtu(&pending).await;

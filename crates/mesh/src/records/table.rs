@@ -19,7 +19,7 @@ pub(crate) const MAX_RECORDS: usize = 10_000;
 const MAX_TOMBSTONES: usize = 10_000;
 /// Maximum number of node records in one response. At about 100 bytes each, that is far below the
 /// frame size limit.
-const MAX_BATCH: usize = 4_000;
+const MAX_RECORDS_PER_RESPONSE: usize = 4_000;
 /// Exclusive upper limit for the incarnation (agent start time) and the version of a node record.
 /// No clock or counter reaches it, so a record with such a value could never be superseded.
 const STAMP_LIMIT: u64 = 1 << 53;
@@ -437,14 +437,16 @@ impl Records {
                 let should_send = |other: (u64, u64)| {
                     if node == self.me { other != stamp(mine) } else { other < stamp(mine) }
                 };
-                if other.is_none_or(should_send) && newer.len() < MAX_BATCH {
+                if other.is_none_or(should_send) && newer.len() < MAX_RECORDS_PER_RESPONSE {
                     newer.push(Arc::clone(mine));
                 }
             }
             if let Some(other) = other {
                 let known = mine.or_else(|| self.records.get(&node)).map(|r| stamp(r));
                 let rejected = self.tombstone(node).is_some_and(|limit| other.0 <= limit);
-                if known.is_none_or(|known| known < other) && !rejected && wanted.len() < MAX_BATCH
+                if known.is_none_or(|known| known < other)
+                    && !rejected
+                    && wanted.len() < MAX_RECORDS_PER_RESPONSE
                 {
                     wanted.push(node);
                 }

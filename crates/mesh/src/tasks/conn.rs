@@ -20,7 +20,7 @@ use crate::transport::auth::printable;
 use crate::transport::pool::{Conn, QUERY_KINDS};
 use crate::transport::rejections::Peer;
 use crate::transport::stream::{StreamError, read_body, read_header, write_frame};
-use crate::transport::tls::PEER_WINDOW;
+use crate::transport::tls::PEER_RECEIVE_WINDOW;
 use weft_host::machine::spawn;
 use weft_host::panics::contain_panic;
 
@@ -50,10 +50,10 @@ fn close_on_protocol_error(state: &State, conn: &Conn, error: &StreamError) {
     }
 }
 
-/// Logs a connection event at info level if `$told` is true, and at debug level otherwise.
+/// Logs a connection event at info level if `$at_info_level` is true, and at debug level otherwise.
 macro_rules! log_event {
-    ($told:expr, $($line:tt)+) => {
-        if $told {
+    ($at_info_level:expr, $($line:tt)+) => {
+        if $at_info_level {
             tracing::info!($($line)+);
         } else {
             tracing::debug!($($line)+);
@@ -80,7 +80,7 @@ pub(crate) fn on_established(state: &Arc<State>, conn: &Arc<Conn>) {
         peer = %conn.name, node = %conn.node.short(), address = %conn.remote,
         outbound = conn.outbound, "connection established"
     );
-    conn.quic.set_receive_window(VarInt::from_u32(PEER_WINDOW));
+    conn.quic.set_receive_window(VarInt::from_u32(PEER_RECEIVE_WINDOW));
     lock(&state.gossip.records).on_connected(conn.node);
     lock(&state.duplicates.holders).record_admission(conn.node, conn.remote, Instant::now());
     // Notify SWIM before the first SWIM packet can arrive on the connection.

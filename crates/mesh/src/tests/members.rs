@@ -178,8 +178,8 @@ fn killed_node_is_declared_dead_and_returns_in_a_new_session() {
         matches!(nodes[0].block_on(call), Err(CallError::Unreachable { .. }))
     });
     // Reuse the port: state that peers kept from the old session must not interfere.
-    let again = MeshConfig { bind: address, session: c.session + 1000, ..c };
-    nodes.push(start(again));
+    let restart_config = MeshConfig { bind: address, session: c.session + 1000, ..c };
+    nodes.push(start(restart_config));
     wait_all_alive(&nodes);
     wait_until("its new record", || {
         nodes.iter().all(|n| n.mesh.view().members[&id].record.incarnation > 0)

@@ -9,14 +9,14 @@ use weft_proto::frame::MAX_PAYLOAD;
 const MAX_SMALL_FRAME_LEN: usize = 64 << 10;
 /// Size of a connection's memory budget for large frames, per direction. It fits the largest
 /// possible frame, or several typical large ones.
-const BUDGET_KIB: usize = MAX_PAYLOAD >> 10;
+const LARGE_FRAME_BUDGET_KIB: usize = MAX_PAYLOAD >> 10;
 
 /// The memory budget for large frames in one direction of a connection.
 pub(crate) struct FrameBudget(Semaphore);
 
 impl Default for FrameBudget {
     fn default() -> Self {
-        Self(Semaphore::new(BUDGET_KIB))
+        Self(Semaphore::new(LARGE_FRAME_BUDGET_KIB))
     }
 }
 

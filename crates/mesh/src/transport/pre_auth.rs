@@ -10,23 +10,25 @@ use ipnet::IpNet;
 use weft_host::lock;
 
 /// Maximum number of unauthenticated connections.
-const MAX_TOTAL: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 /// Maximum number of unauthenticated connections per source address, which belongs to one node or
 /// to a few behind NAT.
-const MAX_PER_ADDRESS: usize = 16;
+const MAX_CONNECTIONS_PER_ADDRESS: usize = 16;
 /// Maximum number of unauthenticated connections per IPv6 /64, in which a host can use any number
 /// of addresses.
-const MAX_PER_SUBNET: usize = 32;
+const MAX_CONNECTIONS_PER_SUBNET: usize = 32;
 
 /// Returns the networks that contain an address, from the widest to the address itself, each with
 /// its limit.
 fn limits_for(from: IpAddr) -> Vec<(IpNet, usize)> {
-    let mut limits = vec![(IpNet::default(), MAX_TOTAL)];
+    let mut limits = vec![(IpNet::default(), MAX_CONNECTIONS)];
     // Local processes can use the whole loopback network, so only the total limit applies to them.
     if !from.is_loopback() {
         // For IPv4, the /64 prefix is invalid and therefore skipped.
-        limits.extend(IpNet::new(from, 64).ok().map(|subnet| (subnet.trunc(), MAX_PER_SUBNET)));
-        limits.push((from.into(), MAX_PER_ADDRESS));
+        limits.extend(
+            IpNet::new(from, 64).ok().map(|subnet| (subnet.trunc(), MAX_CONNECTIONS_PER_SUBNET)),
+        );
+        limits.push((from.into(), MAX_CONNECTIONS_PER_ADDRESS));
     }
     limits
 }
@@ -112,10 +114,10 @@ mod tests {
     fn one_address_cannot_lock_out_other_peers() {
         let limiter = Arc::default();
         let spoofed = fill(&limiter, "192.0.2.9", false);
-        assert_eq!(spoofed.len(), MAX_PER_ADDRESS / 2);
+        assert_eq!(spoofed.len(), MAX_CONNECTIONS_PER_ADDRESS / 2);
         assert!(matches!(connect(&limiter, "192.0.2.9", false), PreAuthDecision::Retry));
         let flood = fill(&limiter, "192.0.2.9", true);
-        assert_eq!(flood.len(), MAX_PER_ADDRESS / 2);
+        assert_eq!(flood.len(), MAX_CONNECTIONS_PER_ADDRESS / 2);
         assert!(matches!(connect(&limiter, "192.0.2.9", true), PreAuthDecision::Full));
         assert!(matches!(connect(&limiter, "192.0.2.3", false), PreAuthDecision::Accept(_)));
         drop((spoofed, flood));
@@ -128,8 +130,11 @@ mod tests {
         let limiter = Arc::default();
         let flood: Vec<_> =
             (1..99).flat_map(|n| fill(&limiter, &format!("2001:db8::{n}"), true)).collect();
-        assert_eq!(flood.len(), MAX_PER_SUBNET);
+        assert_eq!(flood.len(), MAX_CONNECTIONS_PER_SUBNET);
         assert!(matches!(connect(&limiter, "2001:db8:0:1::1", true), PreAuthDecision::Accept(_)));
-        assert_eq!(fill(&limiter, "127.0.0.1", true).len(), MAX_TOTAL - MAX_PER_SUBNET);
+        assert_eq!(
+            fill(&limiter, "127.0.0.1", true).len(),
+            MAX_CONNECTIONS - MAX_CONNECTIONS_PER_SUBNET
+        );
     }
 }

@@ -36,8 +36,8 @@ const SPKI_PREFIX: [u8; 12] =
 pub const QUIC_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Receive windows before and after a peer has authenticated with the cluster key. The first is
 /// small, so that unauthenticated peers together cannot exhaust memory.
-const PRE_AUTH_WINDOW: u32 = 128 << 10;
-pub(crate) const PEER_WINDOW: u32 = 1 << 20;
+const PRE_AUTH_RECEIVE_WINDOW: u32 = 128 << 10;
+pub(crate) const PEER_RECEIVE_WINDOW: u32 = 1 << 20;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Extracts the raw key from an Ed25519 `SubjectPublicKeyInfo`.
@@ -171,7 +171,7 @@ fn transport_config() -> Arc<TransportConfig> {
         .max_concurrent_bidi_streams(VarInt::from_u32(64))
         .max_concurrent_uni_streams(VarInt::from_u32(64))
         .stream_receive_window(VarInt::from_u32(256 << 10))
-        .receive_window(VarInt::from_u32(PRE_AUTH_WINDOW))
+        .receive_window(VarInt::from_u32(PRE_AUTH_RECEIVE_WINDOW))
         .send_window(1 << 20)
         .datagram_receive_buffer_size(Some(64 << 10))
         .datagram_send_buffer_size(64 << 10)

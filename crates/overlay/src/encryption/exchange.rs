@@ -49,9 +49,9 @@ const MAX_FETCH_BACKOFF: Duration = Duration::from_secs(60);
 /// Maximum number of neighbors that are asked for their own signed WireGuard key in each round of
 /// requests.
 const MAX_DIRECT_REQUESTS: usize = 8;
-/// Number of stored statements (signed WireGuard keys) that are requested again in each round of
-/// requests, because no gossip record shows that a node has changed its statement within an
-/// incarnation.
+/// Number of randomly chosen statements (signed WireGuard keys) that are refreshed in each fetch
+/// round. Gossip records reveal that an agent restarted, but not that a running agent changed its
+/// statement.
 const RECHECKS_PER_ROUND: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -129,7 +129,8 @@ impl KeyExchange {
         Some((statement.key?, statement.port))
     }
 
-    /// Returns true if it is known whether `node` encrypts.
+    /// Returns true if the key store has `node`'s statement: a signed message that either contains
+    /// its WireGuard key or says that it does not encrypt.
     pub(crate) fn has_statement(&self, node: NodeId) -> bool {
         lock(&self.store).get(node).is_some()
     }

@@ -20,8 +20,8 @@ use crate::wireguard::EndpointGuesses;
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long each endpoint is tried: enough for two handshakes from each side.
 const ATTEMPT_DURATION: Duration = Duration::from_secs(12);
-/// Interval between queries to neighbors (witnesses) for the endpoint of a peer behind NAT. After
-/// the first [`ATTEMPT_DURATION`], that duration becomes the interval.
+/// Initial interval between queries to neighbors for the endpoint of a peer behind NAT. Once a
+/// search has run for [`ATTEMPT_DURATION`], it slows down to one query per [`ATTEMPT_DURATION`].
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of endpoints reported by neighbors that are kept for a peer behind NAT.
 const MAX_REPORTED_ENDPOINTS: usize = 2;

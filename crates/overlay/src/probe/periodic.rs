@@ -17,7 +17,7 @@ const TICKS_PER_ROUND: usize = 5;
 const MAX_PEERS_PER_TICK: usize = 2;
 /// Limit on the peers that are probed urgently in each tick, outside the round-robin order. If the
 /// paths to many peers break at once, verdicts on all of them must not take minutes.
-const MAX_URGENT_PER_TICK: usize = 32;
+const MAX_URGENT_PEERS_PER_TICK: usize = 32;
 /// A healthy peer gets one large probe per this many small ones: in a small cluster, and in a
 /// larger one. A large probe costs as much as 15 small ones.
 const LARGE_PROBE_PERIODS: [u32; 2] = [8, 16];
@@ -28,7 +28,8 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 const LOSS_THRESHOLD: u32 = 4;
 /// Losses are ignored for this long for a peer that has never replied, because it may be starting.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Without any answer for this long, the peers that await their turn count as lost too.
+/// Time without a probe reply from any peer after which all peers count as unreachable, including
+/// those not probed yet. Applies only once [`MAX_URGENT_PEERS_PER_TICK`] peers have failed.
 const TOTAL_LOSS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A peer to probe: its address and the packet size that it must be able to receive.
@@ -226,7 +227,7 @@ impl Periodic {
             .urgent
             .iter()
             .filter(|n| self.is_ready(n))
-            .take(MAX_URGENT_PER_TICK)
+            .take(MAX_URGENT_PEERS_PER_TICK)
             .copied()
             .collect();
         let turn: Vec<NodeId> =
@@ -342,7 +343,7 @@ impl Periodic {
         let alive = || self.peers.iter().filter(|(node, _)| is_alive(**node)).map(|(_, it)| it);
         let lost = alive().filter(|entry| entry.small.is_faulty()).count();
         let is_silent = now >= self.last_reply + TOTAL_LOSS_TIMEOUT;
-        lost > 0 && lost == alive().count() || lost >= MAX_URGENT_PER_TICK && is_silent
+        lost > 0 && lost == alive().count() || lost >= MAX_URGENT_PEERS_PER_TICK && is_silent
     }
 
     /// Returns the peers whose last probe, small or large, was lost.

@@ -20,8 +20,9 @@ const REPORT_DELAY: Duration = Duration::from_millis(50);
 
 impl Driver {
     pub(super) fn report_soon(&mut self) {
-        let soon = Instant::now() + REPORT_DELAY;
-        self.schedule.report_at = Some(self.schedule.report_at.map_or(soon, |at| at.min(soon)));
+        let deadline = Instant::now() + REPORT_DELAY;
+        self.schedule.report_at =
+            Some(self.schedule.report_at.map_or(deadline, |at| at.min(deadline)));
     }
 
     pub(super) fn publish_report(&mut self) {

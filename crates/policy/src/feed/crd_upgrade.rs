@@ -117,9 +117,9 @@ mod tests {
         let problem = &after.problems[0];
         assert!(problem.field.starts_with("spec.ingress[0].protocols[0]"), "{problem}");
         // An agent that restarts in the meantime gets the same result from its cache.
-        let again = PolicyVersions::default();
-        again.load_cached([ParsedObject::cluster_policy(before.clone(), kept)].iter());
-        assert_eq!(read(&again, &policy_json(3, false)).0.ingress, before.ingress);
+        let reloaded = PolicyVersions::default();
+        reloaded.load_cached([ParsedObject::cluster_policy(before.clone(), kept)].iter());
+        assert_eq!(read(&reloaded, &policy_json(3, false)).0.ingress, before.ingress);
         // A new generation is taken as written, so the invalid rule denies everything.
         let (written, _) = read(&versions, &policy_json(4, false));
         assert_eq!((written.ingress[0].action, &written.ingress[0].ports), (Action::Deny, &None));

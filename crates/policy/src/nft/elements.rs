@@ -183,7 +183,7 @@ pub(crate) fn protocol_key(proto: u8) -> Key {
     key(vec![proto])
 }
 
-/// Returns the keys of an inclusive port range.
+/// Encodes an inclusive port range as the start and end keys of an nftables interval set.
 pub(crate) fn port_keys(first: u16, last: u16) -> impl Iterator<Item = Key> {
     let after = last.checked_add(1).map(|port| port.to_be_bytes().to_vec());
     range_keys(first.to_be_bytes().to_vec(), after)

@@ -25,8 +25,7 @@ use weft_proto::settings::EncryptionMode;
 
 use super::{Request, call, sample_peers};
 
-/// Maximum number of times that a peer is asked to send datagrams to this node's tunnel port, while
-/// they do not arrive.
+/// Maximum number of attempts to receive test datagrams from a peer on this node's tunnel port.
 const MAX_ROUNDS: usize = 3;
 /// Number of small and of full-size datagrams per round.
 const DATAGRAMS_PER_SIZE: usize = 2;

@@ -222,9 +222,9 @@ async fn a_replay_has_the_same_outcome() {
     let op = Op::Acquire { node: nodes[1].id, ipv6: false, count: 1 };
     let wait = Duration::from_secs(60);
     let first = nodes[1].h().propose_as(request, op.clone(), wait).await.unwrap();
-    let again = nodes[0].h().propose_as(request, op, wait).await.unwrap();
+    let retried = nodes[0].h().propose_as(request, op, wait).await.unwrap();
     assert!(matches!(first.1, Outcome::Granted(_)));
-    assert_eq!(first.1, again.1);
+    assert_eq!(first.1, retried.1);
     assert_eq!(nodes[0].h().ledger().blocks_of(nodes[1].id).count(), 1);
 }
 

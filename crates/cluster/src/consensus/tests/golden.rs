@@ -30,8 +30,8 @@ type Response<T> = Result<T, openraft::error::RaftError<RaftId>>;
 
 fn line<T: Serialize + DeserializeOwned>(name: &str, value: &T) -> String {
     let bytes = encode(value).unwrap();
-    let again = encode(&decode::<T>(&bytes).unwrap()).unwrap();
-    assert_eq!(bytes, again, "{name} must round-trip");
+    let reencoded = encode(&decode::<T>(&bytes).unwrap()).unwrap();
+    assert_eq!(bytes, reencoded, "{name} must round-trip");
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{name} {hex}")
 }

@@ -32,13 +32,13 @@ async fn leases_survive_a_restart() {
     let (a, b) = (first.add("a").await.unwrap(), first.add("b").await.unwrap());
     first.service.release(&key("b")).unwrap();
     drop(first);
-    let again = Node::start(&shared, 1, &dir);
-    assert_eq!(again.add("a").await.unwrap(), a);
-    assert_eq!(again.service.lease(&key("a")).unwrap().host_ifname, "wefta");
-    assert!(again.service.lease(&key("b")).is_none());
-    assert_eq!(again.service.holder(b), None);
+    let restarted = Node::start(&shared, 1, &dir);
+    assert_eq!(restarted.add("a").await.unwrap(), a);
+    assert_eq!(restarted.service.lease(&key("a")).unwrap().host_ifname, "wefta");
+    assert!(restarted.service.lease(&key("b")).is_none());
+    assert_eq!(restarted.service.holder(b), None);
     // Packets for the released address may still be in flight.
-    let c = again.add("c").await.unwrap();
+    let c = restarted.add("c").await.unwrap();
     assert!(c != b && c != a);
 }
 
@@ -51,8 +51,8 @@ async fn restart_acquires_no_block_if_the_node_owns_enough() {
     // After a reboot no leases are known, and a request may arrive before the first sync with the
     // ledger.
     std::fs::remove_file(dir.join("leases1.json")).unwrap();
-    let again = Node::open(&shared, 1, &dir).with_supplier();
-    again.add("b").await.unwrap();
+    let restarted = Node::open(&shared, 1, &dir).with_supplier();
+    restarted.add("b").await.unwrap();
     assert_eq!(shared.lock().ledger.blocks().count(), blocks);
 }
 
@@ -82,8 +82,8 @@ async fn journal_write_failure_fails_requests_and_leaks_no_address() {
         assert_eq!(node.service.stats().write_error, None);
     }
     drop(node);
-    let again = Node::start(&shared, 1, &dir);
-    assert_eq!(check_unique([&again]), held);
+    let restarted = Node::start(&shared, 1, &dir);
+    assert_eq!(check_unique([&restarted]), held);
 }
 
 #[tokio::test]
@@ -93,9 +93,9 @@ async fn deleted_journal_is_recreated_on_the_next_write() {
     std::fs::remove_file(dir.join("leases1.json")).unwrap();
     let b = first.add("b").await.unwrap();
     drop(first);
-    let again = Node::start(&shared, 1, &dir);
+    let restarted = Node::start(&shared, 1, &dir);
     assert_eq!(
-        (again.service.holder(a), again.service.holder(b)),
+        (restarted.service.holder(a), restarted.service.holder(b)),
         (Some(key("a")), Some(key("b")))
     );
 }
@@ -292,11 +292,11 @@ async fn gc_ignores_leases_of_other_networks() {
     };
     check(&node);
     drop(node);
-    let again = Node::start(&shared, 1, &dir);
-    check(&again);
+    let restarted = Node::start(&shared, 1, &dir);
+    check(&restarted);
     // Repeat the ADD with a plugin that reports the network.
-    again.service.update_metadata(&key("before"), &of(Some("custom"), "before")).unwrap();
-    assert_eq!(unlisted(&again, Some("custom"), &["c"]), ["before"]);
+    restarted.service.update_metadata(&key("before"), &of(Some("custom"), "before")).unwrap();
+    assert_eq!(unlisted(&restarted, Some("custom"), &["c"]), ["before"]);
 }
 
 #[tokio::test]
@@ -311,8 +311,8 @@ async fn anonymous_allocation_returns_a_new_address_each_time() {
     assert_ne!(a, b);
     assert_eq!(service.holder(a), Some(crate::leases::http_key(&a.to_string())));
     drop(first);
-    let again = Node::start(&shared, 1, &dir);
-    assert_eq!(check_unique([&again]), BTreeSet::from([a, b]));
+    let restarted = Node::start(&shared, 1, &dir);
+    assert_eq!(check_unique([&restarted]), BTreeSet::from([a, b]));
 }
 
 #[tokio::test]

@@ -64,20 +64,20 @@ async fn crash(behavior: Option<LogBehavior>) -> (Arc<Shared>, TempDir, IpNet) {
 /// Restarts the node, first without and then with a quorum, and asserts that no address is leased
 /// twice or leaked.
 async fn restart_and_check(shared: &Arc<Shared>, dir: &TempDir, prefix: IpNet) {
-    let again = Node::start(shared, 1, dir);
-    let taken = fill(&again, "a").await;
+    let restarted = Node::start(shared, 1, dir);
+    let taken = fill(&restarted, "a").await;
     assert!(taken.iter().all(|a| !prefix.contains(a)), "{prefix} has a pending transfer");
-    again.donations.retry_pending().await;
-    assert_eq!(again.donations.pending_prefixes(), [prefix]);
-    assert_eq!(again.service.stats().free4, 0);
+    restarted.donations.retry_pending().await;
+    assert_eq!(restarted.donations.pending_prefixes(), [prefix]);
+    assert_eq!(restarted.service.stats().free4, 0);
 
     shared.set(LogBehavior::Commit);
-    again.donations.retry_pending().await;
-    assert!(again.donations.pending_prefixes().is_empty());
+    restarted.donations.retry_pending().await;
+    assert!(restarted.donations.pending_prefixes().is_empty());
     let other = Node::start(shared, 2, dir);
     fill(&other, "b").await;
-    fill(&again, "c").await;
-    assert_eq!(check_unique([&again, &other]).len(), usable(shared));
+    fill(&restarted, "c").await;
+    assert_eq!(check_unique([&restarted, &other]).len(), usable(shared));
 }
 
 #[tokio::test]
@@ -87,9 +87,9 @@ async fn crash_before_the_transfer_is_persisted() {
     let prefix = first.service.lock().table.pick_donation(Family::V4, None).unwrap();
     first.service.lock().table.withhold(prefix).unwrap();
     drop(first);
-    let again = Node::start(&shared, 1, &dir);
-    fill(&again, "a").await;
-    assert_eq!(check_unique([&again]).len(), usable(&shared));
+    let restarted = Node::start(&shared, 1, &dir);
+    fill(&restarted, "a").await;
+    assert_eq!(check_unique([&restarted]).len(), usable(&shared));
 }
 
 #[tokio::test]
@@ -306,13 +306,13 @@ async fn an_idle_fragment_goes_back_to_the_ledger() {
         drop(first);
 
         shared.set(LogBehavior::Commit);
-        let again = Node::start(&shared, 1, &dir);
-        again.donations.retry_pending().await;
+        let restarted = Node::start(&shared, 1, &dir);
+        restarted.donations.retry_pending().await;
         // Full blocks are not returned.
-        again.donations.return_idle_fragments().await;
-        assert!(again.donations.pending_prefixes().is_empty());
+        restarted.donations.return_idle_fragments().await;
+        assert!(restarted.donations.pending_prefixes().is_empty());
         let owner = shared.lock().ledger.owner_of(fragment.addr());
-        assert_eq!((owner, again.service.stats().free4), (None, 15), "{behavior:?}");
+        assert_eq!((owner, restarted.service.stats().free4), (None, 15), "{behavior:?}");
     }
 }
 
@@ -350,7 +350,7 @@ async fn transfer_of_a_prefix_with_a_lease_is_not_proposed() {
     drop(first);
     let path = dir.join("promises1.json");
     PendingTransfers::open(&path).unwrap().add(PendingTransfer { prefix, to: node(2) }).unwrap();
-    let again = Node::start(&shared, 1, &dir);
-    again.donations.retry_pending().await;
-    check_unique([&again]);
+    let restarted = Node::start(&shared, 1, &dir);
+    restarted.donations.retry_pending().await;
+    check_unique([&restarted]);
 }
