@@ -159,6 +159,44 @@ async fn the_server_certificate_must_match_the_ca_and_the_name() {
     assert!(requests[3].contains("alert") || requests[3].contains("Alert"), "{}", requests[3]);
 }
 
+#[tokio::test]
+async fn a_kubeconfig_may_use_relative_paths_and_an_edited_ca_bundle() {
+    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    let (address, server) = serve(2);
+    let dir = TempDir::new();
+    // The kubelet keeps its certificate and its key in one file.
+    file(&dir, "id.pem", &[SERVER, SERVER_KEY].concat());
+    let text = format!(
+        "current-context: c\ncontexts: [{{name: c, context: {{cluster: k, user: u}}}}]\n\
+         users: [{{name: u, user: {{client-certificate: id.pem, client-key: ./id.pem}}}}]\n\
+         clusters: [{{name: k, cluster: {{server: 'https://{address}', \
+         certificate-authority: ca.pem, tls-server-name: kubernetes}}}}]\n"
+    );
+    let path = file(&dir, "config", &text);
+    let commented_out = format!("# {}\n{AUTHORITY}", SERVER.replace('\n', "\n# "));
+    for bundle in [AUTHORITY.replace("-----END", "\n-----END"), commented_out] {
+        file(&dir, "ca.pem", &bundle);
+        let access = crate::kubeconfig::read(&path).unwrap();
+        assert!(access.identity.is_some());
+        assert_eq!(access.config.tls_server_name.as_deref(), Some("kubernetes"));
+        assert_eq!(fetch_version(access).await, Ok("v1.30.0".to_owned()));
+    }
+    server.join().unwrap();
+}
+
+#[tokio::test]
+async fn an_ipv6_server_is_verified_by_its_address() {
+    let (address, server) = serve(1);
+    // Send the connection to the local server, whose certificate lacks the IPv6 address.
+    let tcp = tower::service_fn(move |_: Uri| async move {
+        tokio::net::TcpStream::connect(address).await.map(hyper_util::rt::TokioIo::new)
+    });
+    let mut tls = trusting(address, AUTHORITY, None).tls(tcp).unwrap();
+    let why = tls.call(Uri::from_static("https://[::1]")).await.err().unwrap().to_string();
+    assert!(why.contains(r#"not valid for name "::1""#), "{why}");
+    server.join().unwrap();
+}
+
 #[test]
 fn a_rotated_token_is_reloaded_and_a_missing_one_is_kept() {
     let dir = TempDir::new();

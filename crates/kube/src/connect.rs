@@ -171,6 +171,12 @@ mod tests {
         assert_eq!(config_source(&config(&off), true), ConfigSource::None);
     }
 
+    #[test]
+    fn an_ipv6_service_host_is_bracketed() {
+        assert_eq!(join_host_port("fd00::1", 443), "[fd00::1]:443");
+        assert_eq!(join_host_port("[fd00::1]", 443), "[fd00::1]:443");
+    }
+
     #[tokio::test]
     async fn plain_http_needs_no_certificates_and_the_override_wins() {
         let dir = TempDir::new();

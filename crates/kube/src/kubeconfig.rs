@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::ByteString;
 use kube::client::ConfigExt;
-use kube::config::{AuthInfo, Kubeconfig, KubeconfigError};
+use kube::config::{AuthInfo, Cluster, Kubeconfig, KubeconfigError};
 use secrecy::ExposeSecret;
 
 use super::access::{
@@ -34,6 +34,8 @@ pub(crate) fn read(path: &Path) -> Result<Access, AccessError> {
 
 /// Reads one file, and resolves its relative paths.
 fn load(path: &Path) -> Result<Kubeconfig, AccessError> {
+    // Accept only UTF-8, because kube panics on a truncated UTF-16 file.
+    std::fs::read_to_string(path).map_err(|e| e.to_string())?;
     let mut file = Kubeconfig::read_from(path).map_err(|error| match error {
         KubeconfigError::ReadConfig(cause, _) => cause.to_string(),
         // The first line says what is wrong and where. The rest would quote the file, which
@@ -76,32 +78,51 @@ fn resolve_context(mut file: Kubeconfig) -> Result<Access, AccessError> {
     let context = context.and_then(|it| it.context.clone()).unwrap_or_default();
     let in_cluster = |why: &str| format!("cluster `{}`: {why}", context.cluster);
     let cluster = file.clusters.iter_mut().find(|it| it.name == context.cluster);
-    // Without a `proxy-url`, kube parses `HTTPS_PROXY` and fails if it is malformed. The agent's
-    // connector uses neither.
-    let proxy_url = cluster.and_then(|it| it.cluster.as_mut()?.proxy_url.replace("unused".into()));
-    let config = kube::Config::try_from(file).map_err(|error| match error {
+    let roots = match cluster.and_then(|it| it.cluster.as_mut()) {
+        Some(cluster) => {
+            check_cluster(cluster).map_err(|why| in_cluster(&why))?;
+            // Without a `proxy-url`, kube parses `HTTPS_PROXY` and fails if it is malformed. The
+            // agent's connector uses neither.
+            cluster.proxy_url = Some("unused".into());
+            take_roots(cluster)
+                .map_err(|why| in_cluster(&format!("certificate-authority: {why}")))?
+        }
+        None => None,
+    };
+    let mut config = kube::Config::try_from(file).map_err(|error| match error {
         KubeconfigError::CurrentContextNotSet => "it has no current-context".to_owned(),
         KubeconfigError::LoadContext(name) => format!("it has no context `{name}`"),
         KubeconfigError::LoadClusterOfContext(name) => format!("it has no cluster `{name}`"),
         other => in_cluster(&other.to_string()),
     })?;
-    if proxy_url.is_some() {
-        return Err(in_cluster("proxy-url is not supported: the agent always connects directly"));
-    }
-    check_cluster(&config).map_err(|why| in_cluster(&why))?;
+    config.root_cert = roots;
     load_credentials(config)
         .map_err(|why| format!("user `{}`: {why}", context.user.unwrap_or_default()))
 }
 
-fn check_cluster(config: &kube::Config) -> Result<(), AccessError> {
-    let server = &config.cluster_url;
-    if !matches!(server.scheme_str(), Some("https" | "http")) {
+fn check_cluster(cluster: &Cluster) -> Result<(), AccessError> {
+    let server = cluster.server.as_deref().ok_or("it has no server")?;
+    let url = server.parse::<hyper::Uri>();
+    let url = url.map_err(|e| format!("server `{server}` is not a valid URL: {e}"))?;
+    if !matches!(url.scheme_str(), Some("https" | "http")) {
         return Err(format!("server `{server}` must start with https:// or http://"));
     }
-    if !config.accept_invalid_certs && config.root_cert.as_ref().is_some_and(Vec::is_empty) {
-        return Err("certificate-authority: the PEM data contains no certificate".to_owned());
+    if cluster.proxy_url.is_some() {
+        return Err("proxy-url is not supported: the agent always connects directly".into());
     }
-    config.tls_server_name.as_deref().map(server_name).transpose().map(drop)
+    cluster.tls_server_name.as_deref().map(server_name).transpose().map(drop)
+}
+
+/// Moves the CA certificates out of `cluster`, and returns them as DER. Unlike kubectl, kube fails
+/// on a certificate that contains a blank line or is commented out.
+fn take_roots(cluster: &mut Cluster) -> Result<Option<Vec<Vec<u8>>>, AccessError> {
+    let data = cluster.certificate_authority_data.take();
+    match load_pem(data.as_deref(), cluster.certificate_authority.take())? {
+        Some(pem) if cluster.insecure_skip_tls_verify != Some(true) => {
+            Ok(Some(certificates(&pem)?.iter().map(|root| root.to_vec()).collect()))
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Validates the user's credentials, and moves those that kube must not handle out of `config`.
@@ -250,6 +271,10 @@ mod tests {
         assert_eq!(none("current-context: c"), "it has no context `c`");
         let lost = "current-context: c\ncontexts: [{name: c, context: {cluster: k}}]";
         assert_eq!(none(lost), "it has no cluster `k`");
+        let with =
+            |fields: &str| none(&format!("{lost}\nclusters: [{{name: k, cluster: {fields}}}]"));
+        assert_eq!(with("{}"), "cluster `k`: it has no server");
+        assert!(with("{server: a b}").contains("server `a b` is not a valid URL"));
     }
 
     #[test]
@@ -262,6 +287,27 @@ mod tests {
         assert!(access.identity.is_none() && access.config.root_cert.is_none());
         assert_eq!(access.config.tls_server_name, None);
         assert_eq!(prepared_request(access, "/").1, vec![]);
+    }
+
+    #[test]
+    fn a_missing_user_is_anonymous_and_unused_users_may_have_null_fields() {
+        for user in ["", "user: ''", "user: null", "user: unknown"] {
+            let text = format!(
+                "current-context: c\ncontexts: [{{name: c, context: {{cluster: k, {user}}}}}]\n\
+                 clusters: [{{name: k, cluster: {{server: 'https://a'}}}}]\nusers:\n\
+                 - {{name: e, user: {{exec: {{command: x, args: null, env: null}}}}}}\n\
+                 - {{name: p, user: {{auth-provider: {{name: x, config: null}}}}}}\n"
+            );
+            assert_eq!(prepared_request(read_text(&text).unwrap(), "/").1, vec![], "{user}");
+        }
+    }
+
+    #[test]
+    fn empty_and_truncated_utf_16_files_are_errors() {
+        assert_eq!(read_text("").err().unwrap(), "it has no current-context");
+        let dir = TempDir::new();
+        std::fs::write(dir.join("config"), b"\xff\xfek").unwrap();
+        assert!(read(&dir.join("config")).is_err_and(|why| why.contains("UTF-8")));
     }
 
     #[test]
