@@ -231,8 +231,8 @@ impl Condition {
         }
     }
 
-    /// Sets the subjects that this condition affects. The condition counts as ongoing while it
-    /// still affects any of them, even if its text changes.
+    /// Sets the subjects, such as node names, that this health condition affects. The condition
+    /// counts as ongoing while it still affects any of them, even if its text changes.
     #[must_use]
     pub fn about(mut self, subjects: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.about = subjects.into_iter().map(Into::into).collect();

@@ -24,7 +24,8 @@ impl std::fmt::Display for AttachmentKey {
 /// Maximum length of `IFLA_IFALIAS` (`IFALIASZ - 1`).
 pub const MAX_ALIAS_LEN: usize = 255;
 const ALIAS_TAG: &str = "weft1";
-/// Prefix of the last word of an alias, if the previous CNI plugin created the interface.
+/// Prefix of the last word of a host-side veth's alias (`IFLA_IFALIAS`) if the previous CNI plugin
+/// created the veth. That word encodes the [`Origin`].
 const ORIGIN_PREFIX: &str = "was=";
 /// Appended to a pod name that may have been truncated. It never occurs in a real name.
 pub const TRUNCATION_MARK: char = '…';
@@ -72,8 +73,8 @@ pub struct Alias {
 }
 
 impl Alias {
-    /// Formats the alias. Returns `None` if it does not fit even without the pod's name, which
-    /// takes a container ID of more than about 180 bytes.
+    /// Formats the text for a host-side veth's `IFLA_IFALIAS`. Returns `None` if it does not fit
+    /// even without the pod's name, which takes a container ID of more than about 180 bytes.
     pub fn to_text(&self) -> Option<String> {
         let addresses: Vec<_> = self.addresses.iter().map(ToString::to_string).collect();
         let mut text = format!(
@@ -106,7 +107,8 @@ impl Alias {
         Some(text)
     }
 
-    /// Parses an alias. Returns `None` if weft did not write it.
+    /// Parses the alias (`IFLA_IFALIAS`) of a host-side veth. Returns `None` if weft did not write
+    /// it.
     pub fn parse(text: &str) -> Option<Self> {
         let (rest, origin) = match text.rsplit_once(' ') {
             Some((rest, last)) if last.starts_with(ORIGIN_PREFIX) => {

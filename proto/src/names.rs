@@ -97,7 +97,8 @@ pub const ENCRYPTION_OVERHEAD4: u32 = 60;
 pub const ENCRYPTION_OVERHEAD6: u32 = 80;
 /// Minimum overlay MTU if pods or nodes use IPv6 (RFC 8200 section 5).
 pub const MIN_MTU: u32 = 1280;
-/// Minimum overlay MTU otherwise: the size that every IPv4 host must accept (RFC 791).
+/// Minimum overlay MTU if neither pods nor nodes use IPv6: the size that every IPv4 host must
+/// accept (RFC 791).
 pub const MIN_MTU4: u32 = 576;
 
 /// How long the agent may keep the CNI plugin waiting for an address before it responds with "try

@@ -294,7 +294,8 @@ fn kinds_are_unique() {
     }
 }
 
-/// The previous version may still send its full list of records. See `wire::ELSEWHERE`.
+/// The previous version may still send its full list of records. See
+/// `wire::EXTERNAL_PAYLOAD_LIMITS`.
 #[test]
 fn retired_kind_does_not_close_the_connection() {
     let all = Frame { kind: 20, version: 1, payload: vec![0; 2 << 20] };

@@ -34,8 +34,8 @@ impl Resolver {
         self.run(move || Ok((host.as_str(), port).to_socket_addrs()?.collect())).await
     }
 
-    /// Runs `work` once a permit is free. The permit is held until `work` finishes, even after the
-    /// timeout.
+    /// Runs a blocking DNS lookup with a timeout, once the concurrency limit allows it. The lookup
+    /// counts against that limit until it finishes, even after the timeout.
     async fn run<T: Send + 'static>(
         &'static self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,

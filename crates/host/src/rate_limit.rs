@@ -194,19 +194,19 @@ mod tests {
         #[test]
         fn the_rate_is_bounded(pauses in prop::collection::vec(0u64..9000, 1..400)) {
             const REFILL_INTERVAL: Duration = Duration::from_secs(6);
-            const BURST: u32 = 20;
+            const MAX_BURST_TOKENS: u32 = 20;
             let start = Instant::now();
             let mut budget = TokenBucket::default();
             let (mut now, mut passed) = (start, 0u32);
             for pause in pauses {
                 now += Duration::from_millis(pause);
-                if let Err(wait) = budget.take(REFILL_INTERVAL, BURST, now) {
+                if let Err(wait) = budget.take(REFILL_INTERVAL, MAX_BURST_TOKENS, now) {
                     prop_assert!(wait <= REFILL_INTERVAL);
                     now += wait;
-                    prop_assert!(budget.take(REFILL_INTERVAL, BURST, now).is_ok());
+                    prop_assert!(budget.take(REFILL_INTERVAL, MAX_BURST_TOKENS, now).is_ok());
                 }
                 passed += 1;
-                let limit = BURST + u32::try_from((now - start).as_secs() / REFILL_INTERVAL.as_secs()).unwrap();
+                let limit = MAX_BURST_TOKENS + u32::try_from((now - start).as_secs() / REFILL_INTERVAL.as_secs()).unwrap();
                 prop_assert!(passed <= limit, "{} of {}", passed, limit);
             }
         }

@@ -12,7 +12,8 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// True while the future can make no progress without reading from the stream.
+/// A flag that is true while the future of a blocking HTTP request can make no progress without
+/// reading from the stream.
 struct Stalled(AtomicBool);
 
 impl Wake for Stalled {

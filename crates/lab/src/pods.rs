@@ -93,7 +93,7 @@ impl CniOutput {
 }
 
 impl Shim {
-    /// Returns a network configuration for this plugin.
+    /// Returns a CNI network configuration for this node's weft plugin.
     pub fn conf(&self, version: &str) -> Value {
         json!({
             "cniVersion": version,

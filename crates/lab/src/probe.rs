@@ -176,13 +176,13 @@ pub fn measure_rtt(
     deadline: Instant,
     give_up: &dyn Fn() -> bool,
 ) -> anyhow::Result<Option<Duration>> {
-    const SAMPLES: u16 = 3;
+    const RTT_SAMPLE_COUNT: u16 = 3;
     const PING_TIMEOUT: Duration = Duration::from_millis(200);
     let echo = EchoSocket::open(netns, target)?;
     let mut sequence = 0_u16;
     let mut best: Option<Duration> = None;
     let mut samples = 0;
-    while samples < SAMPLES && !give_up() {
+    while samples < RTT_SAMPLE_COUNT && !give_up() {
         sequence = sequence.wrapping_add(1);
         let before = Instant::now();
         match echo.ping(sequence, 56, PING_TIMEOUT)? {

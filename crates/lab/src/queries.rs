@@ -28,7 +28,7 @@ pub(crate) struct Queries {
     clients: Vec<JoinHandle<Result<QueryStats>>>,
 }
 
-/// Counts of queries by outcome.
+/// Counts of the UDP test queries between pods, by outcome.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueryStats {
     pub(crate) sent: usize,
@@ -47,8 +47,8 @@ impl QueryStats {
 }
 
 impl Queries {
-    /// Starts a server in `to` and two clients in `from`: one changes its source port for each
-    /// query, the other does not.
+    /// Starts a UDP echo server in `to` and two clients in `from`: one changes its source port for
+    /// each query, the other does not.
     pub(crate) fn start(&mut self, from: &Netns, to: (&Netns, IpAddr)) -> Result<()> {
         let (netns, address) = to;
         let server = netns.run(|| UdpSocket::bind(SocketAddr::new(address, 0)))??;

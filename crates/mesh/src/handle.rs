@@ -138,7 +138,8 @@ impl MeshHandle {
             ClusterKeys::restricted(keys, member_only);
     }
 
-    /// Sets the nodes that may use the member-only key.
+    /// Sets the cluster's members. Only they may authenticate with a cluster key that is restricted
+    /// to members.
     pub fn set_members(&self, members: BTreeSet<NodeId>) {
         *lock(&self.state.cluster.members) = members;
     }

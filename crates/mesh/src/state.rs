@@ -251,7 +251,8 @@ impl State {
         self.duplicates.admitted.load(Ordering::Relaxed) || !self.accepting_peers().is_empty()
     }
 
-    /// Returns true if this node may already connect to `node`; see
+    /// Returns true if this node may already connect to `node`. After a restart, known peers come
+    /// first, because an unknown one cannot tell whether this node is a duplicate; see
     /// [`CloneRejections::may_connect`].
     pub(crate) fn may_connect(&self, node: NodeId) -> bool {
         if self.dialer.saved_addresses.contains_key(&node)

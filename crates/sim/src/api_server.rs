@@ -87,7 +87,8 @@ pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<
     }
 }
 
-/// Reads the leaving members from the simulated ConfigMap, like the agent's `round::follow_record`.
+/// Reads the members that are leaving the cluster from the simulated ConfigMap and passes them to
+/// consensus, like the agent's `round::follow_record`.
 fn read_record(world: &World, agent: &Agent, departed: &mut DepartureTracker) {
     let server = world.api.lock().unwrap();
     if !server.down {

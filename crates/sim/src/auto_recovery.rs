@@ -88,7 +88,8 @@ fn write_record(world: &World, version: u64, votes: RecoveryRecord) {
     }
 }
 
-/// On the leader, records the current voters and revokes recovery claims.
+/// On the Raft leader, writes the current voters to the simulated API server, and revokes any
+/// node's claim there to rebuild the quorum.
 fn publish_voters(world: &World, agent: &Agent) {
     let Some(other_voters) = agent.consensus.other_voters() else { return };
     let voters: BTreeSet<NodeId> = other_voters.into_iter().chain([agent.me]).collect();

@@ -201,7 +201,7 @@ impl Checker {
         }
     }
 
-    /// Checks the ledger's response to `node`.
+    /// Checks the invariants for the `outcome` that `node` received for a ledger request.
     pub(crate) fn on_response(
         &self,
         node: NodeId,

@@ -103,7 +103,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Returns a random duration for the next access.
+    /// Returns a random latency for the next disk access.
     pub(crate) fn delay(&self) -> Duration {
         let max_delay = self.lock().max_delay;
         if max_delay.is_zero() { max_delay } else { max_delay.mul_f64(rng().random()) }

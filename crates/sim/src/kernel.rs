@@ -53,8 +53,8 @@ impl KernelSync {
         }
     }
 
-    /// Applies changes of the ledger, the membership and the leases to the kernel model, like the
-    /// agent's route writer and intent publisher.
+    /// Keeps the simulated kernel state in sync with the ledger, the membership and the leases, as
+    /// the agent does for the real kernel.
     pub(crate) async fn follow(mut self) {
         let agent = Arc::clone(&self.agent);
         let mut ledgers = agent.consensus.subscribe();

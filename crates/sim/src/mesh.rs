@@ -44,7 +44,7 @@ use weft_mesh::state::{MAX_EAGER_VIEW_MEMBERS, VIEW_DELAY_PER_MEMBER, lock, read
 use weft_mesh::tasks::dialer::{MAINTENANCE_INTERVAL, MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
 use weft_mesh::tasks::membership::DEAD_CHECK_TIMEOUT;
 use weft_mesh::tasks::sync::{
-    COALESCE_DELAY, FAN_OUT, MAX_VERIFIES_PER_ROUND, SYNC_TIMEOUT, rumors, sync_interval,
+    COALESCE_DELAY, MAX_VERIFIES_PER_ROUND, RUMOR_FANOUT, SYNC_TIMEOUT, rumors, sync_interval,
 };
 use weft_mesh::transport::auth::{LocalInfo, check_peer};
 use weft_mesh::transport::tls::{HANDSHAKE_TIMEOUT, QUIC_IDLE_TIMEOUT};

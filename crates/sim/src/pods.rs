@@ -175,8 +175,8 @@ impl Node {
     }
 }
 
-/// Mirrors `Attachments` in `weft-pods`: leases an address, waits for the data plane, and
-/// responds.
+/// Simulates the agent's side of a CNI ADD, like `Attachments` in `weft-pods`: leases an address,
+/// waits for the data plane, and responds.
 async fn attach(world: &World, agent: &Arc<Agent>, key: &AttachmentKey) -> Result<IpAddr, String> {
     let _guard = IpamService::lock_attachment(&agent.ipam, key).map_err(|e| e.to_string())?;
     let facts = pod_metadata(key);

@@ -30,7 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time from the end of all faults until the cluster has converged, and again from then
 /// until all machines have started another pod.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(150);
-/// An ADD takes less than this if its machine has a free address. The run usually ends then, which
+/// Delay before checking the pods that are started at the end of a simulation run. A CNI ADD takes
+/// less than this if its machine has a free address. The run usually ends at that check, which
 /// saves simulating the ADD's side effects.
 const FINAL_ADD_DELAY: Duration = Duration::from_millis(20);
 /// Timeout of an operator's command.

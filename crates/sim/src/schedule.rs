@@ -85,8 +85,8 @@ impl FromStr for Schedule {
     }
 }
 
-/// Returns a machine's bit in the mask of a `split`. The highest bit is unused, because it would be
-/// the sign in the text form.
+/// Returns a machine's bit in the mask that selects one side of a network partition (the `split`
+/// action). The highest bit is unused, because it would be the sign in a schedule's text form.
 pub(crate) fn partition_bit(number: usize) -> u64 {
     1 << ((number - 1) % 63)
 }

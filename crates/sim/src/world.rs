@@ -31,7 +31,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// Largest simulated cluster in which all machines are on the list of bootstrap nodes, if it uses
 /// such a list.
 const MAX_FULLY_LISTED_NODES: usize = 20;
-/// Number of bootstrap nodes in a larger cluster.
+/// Number of bootstrap nodes in a cluster with more than [`MAX_FULLY_LISTED_NODES`] machines.
 const BOOTSTRAP_NODE_COUNT: usize = 5;
 /// Base address of a range that no simulated cluster uses.
 const FOREIGN_RANGE: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 0);

@@ -136,7 +136,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the withheld prefixes, sorted.
+    /// Returns the prefixes that are excluded from allocation while they are being transferred,
+    /// sorted.
     pub fn withheld(&self) -> impl Iterator<Item = IpNet> + '_ {
         self.withheld.keys().map(|span| span.net())
     }

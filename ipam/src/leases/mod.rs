@@ -143,8 +143,8 @@ impl LeaseTable {
         self.unpooled_freed.push((to_number(freed), stamp));
     }
 
-    /// Tracks a freed address that is not in the pool, until the node's blocks are known or, once
-    /// they are, until its cooldown ends.
+    /// Remembers the release time of an address that is not in the pool of free addresses. The time
+    /// is kept until the node's blocks are known and the address's reuse cooldown has ended.
     fn track_unpooled(&mut self, at: Key, stamp: Stamp) {
         if let Some(span) = self.withheld_span_of(at)
             && let Some(freed) = self.withheld.get_mut(&span)

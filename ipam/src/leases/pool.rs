@@ -121,7 +121,8 @@ impl Pool {
             || !self.fresh.remove_range(family, number, number).is_empty()
     }
 
-    /// Removes a whole prefix. Returns the previously used addresses that were in it.
+    /// Removes all addresses of a prefix from the pool of free addresses. Returns the previously
+    /// used addresses that were in it.
     pub(super) fn take_span(&mut self, span: Span) -> Vec<(Key, Stamp)> {
         self.fresh.remove_range(span.family, span.start, span.last());
         let freed = self.freed_in(span);

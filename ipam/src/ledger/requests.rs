@@ -8,7 +8,7 @@ use weft_proto::ledger::{Outcome, Rejection};
 
 /// Size of the per-node window of cached request outcomes. A request whose sequence number is this
 /// far behind its node's newest one is stale.
-pub(super) const WINDOW_SIZE: u64 = 64;
+pub(super) const REQUEST_WINDOW_SIZE: u64 = 64;
 /// Maximum number of prefixes in one node's cached outcomes. The oldest outcomes are dropped first.
 const MAX_CACHED_PREFIXES: usize = 512;
 /// Maximum number of non-member nodes for which a window of request outcomes is kept.
@@ -43,7 +43,7 @@ impl Window {
             Err(index) => outcomes.insert(index, (seq, outcome)),
         }
         let newest = outcomes.last().map_or(seq, |(newest, _)| *newest);
-        self.floor = self.floor.max(newest.saturating_sub(WINDOW_SIZE));
+        self.floor = self.floor.max(newest.saturating_sub(REQUEST_WINDOW_SIZE));
         outcomes.retain(|(seq, _)| *seq > self.floor);
         let mut kept: usize = outcomes.iter().map(|(_, outcome)| prefix_count(outcome)).sum();
         while kept > MAX_CACHED_PREFIXES && outcomes.len() > 1 {
@@ -105,7 +105,8 @@ impl RequestCache {
         window.record(request.seq, outcome);
     }
 
-    /// Makes an evicted node's old requests stale, so that they cannot re-add it.
+    /// Drops an evicted node's cached request outcomes. Retries of those requests are then rejected
+    /// as stale, so they cannot re-add the node.
     pub(super) fn invalidate(&mut self, node: NodeId) {
         if let Some(window) = self.windows.get_mut(&node) {
             window.drop_outcomes();

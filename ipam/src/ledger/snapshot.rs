@@ -11,7 +11,7 @@ use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::ledger::{Block, Outcome, Rejection};
 
 use super::execute::{MAX_FORMER_RANGES, check_name, check_ranges};
-use super::requests::{RequestCache, WINDOW_SIZE, Window};
+use super::requests::{REQUEST_WINDOW_SIZE, RequestCache, Window};
 use super::space::{AddressSpace, Holder, range_of};
 use super::{Ledger, MAX_MEMBERS, MAX_PREFIXES, MemberInfo};
 use crate::net::{Span, is_aligned};
@@ -265,7 +265,8 @@ fn restore_space(
     Ok(space)
 }
 
-/// Checks that a prefix is aligned, in order, inside a range and still free.
+/// Checks that a prefix from a ledger snapshot is aligned, sorts after `last`, lies inside a pod
+/// CIDR and is still free in `space`.
 fn check_prefix(
     ledger: &Ledger,
     space: &mut AddressSpace,
@@ -297,7 +298,7 @@ fn restore_requests(windows: Vec<WindowV1>, index: u64) -> Result<RequestCache, 
         }
         let (mut last, mut outcomes) = (floor, Vec::with_capacity(done.len()));
         for (seq, outcome) in done {
-            if seq <= last || seq - floor > WINDOW_SIZE {
+            if seq <= last || seq - floor > REQUEST_WINDOW_SIZE {
                 return Err(format!("request {seq} of node {node} out of order"));
             }
             last = seq;

@@ -76,7 +76,7 @@ pub struct FlowEndpoint {
 }
 
 impl FlowEndpoint {
-    /// Returns the name, or else the address.
+    /// Returns the flow endpoint's display text: its name, else its address, else "others".
     pub fn label(&self) -> String {
         let address = || self.address.map_or_else(|| "others".to_owned(), |ip| ip.to_string());
         self.name.clone().unwrap_or_else(address)

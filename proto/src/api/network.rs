@@ -27,7 +27,7 @@ pub struct Network {
     pub addresses: AddressUse,
 }
 
-/// One node in a [`Network`].
+/// One node's health and address blocks in the cluster-wide [`Network`] overview.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkNode {
@@ -124,7 +124,7 @@ pub struct AddressUse {
     pub quarantined: u64,
 }
 
-/// A node's report about itself.
+/// A node's own report of its health, addresses, pods and paths to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeReport {

@@ -163,14 +163,15 @@ reasons! {
 }
 
 impl Reason {
-    /// Returns the sort key for display.
+    /// Returns the key by which health conditions are sorted for display: causes before their
+    /// effects.
     pub fn rank(&self) -> impl Ord + use<> {
         let (place, _) = self.row();
         let at = Self::ALL.iter().position(|known| known == self);
         (place, at.filter(|_| place != Place::Middle))
     }
 
-    /// Returns true if the reason has `property`.
+    /// Returns true if health conditions with this reason have `property`.
     pub fn has(&self, property: Property) -> bool {
         self.row().1.contains(&property)
     }

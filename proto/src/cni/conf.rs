@@ -68,7 +68,7 @@ pub struct Bandwidth {
     pub egress_burst: u64,
 }
 
-/// The keys that DEL needs, mainly to find the agent.
+/// The keys of the network configuration that CNI DEL needs, mainly to find the agent.
 const DEL_KEYS: [&str; 5] = ["cniVersion", "name", "agentAddr", "runDir", "logFile"];
 
 fn invalid(msg: impl Into<String>) -> CniError {

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::names;
 
-/// The settings that can differ between nodes.
+/// The settings in the CNI conflist that can differ between nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConflistOptions {
     /// Address of the agent's HTTP API.

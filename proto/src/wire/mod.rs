@@ -25,7 +25,7 @@ pub trait Message: Serialize + DeserializeOwned {
 /// removed after the next release: the previous version sends it if this node fails to respond to a
 /// sync summary. It gets `UNKNOWN_KIND` in response, whereas a frame over the limit would close the
 /// connection.
-const ELSEWHERE: &[(u16, usize)] = &[(20, 2 << 20), (34, MAX_PAYLOAD - 4096)];
+const EXTERNAL_PAYLOAD_LIMITS: &[(u16, usize)] = &[(20, 2 << 20), (34, MAX_PAYLOAD - 4096)];
 
 macro_rules! messages {
     ($( $kind:literal / $version:literal $ty:path, limit $limit:expr; )*) => {
@@ -40,7 +40,7 @@ macro_rules! messages {
         /// and skipped, up to 64 KiB.
         pub fn limit_of(kind: u16) -> usize {
             let known = [$( ($kind as u16, $limit as usize) ),*];
-            known.iter().chain(ELSEWHERE).filter(|(k, _)| *k == kind).map(|(_, limit)| *limit).max()
+            known.iter().chain(EXTERNAL_PAYLOAD_LIMITS).filter(|(k, _)| *k == kind).map(|(_, limit)| *limit).max()
                 .unwrap_or(64 << 10)
                 .min(MAX_PAYLOAD)
         }

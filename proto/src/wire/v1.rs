@@ -154,8 +154,8 @@ impl NodeRecord {
         self.underlay.len() > 1 && self.underlay.contains(&virtual_address(&self.node.0))
     }
 
-    /// Returns the smaller of this node's MTU and `own`. An MTU of 0 in the record means "not
-    /// reported yet".
+    /// Returns the smaller of the MTU in this node record and the caller's MTU, `own`. An MTU of 0
+    /// in the record means "not reported yet".
     pub fn common_mtu(&self, own: u32) -> u32 {
         if self.mtu == 0 { own } else { self.mtu.min(own) }
     }
@@ -274,8 +274,9 @@ pub struct LedgerDelta {
 }
 
 impl LedgerDelta {
-    /// Maximum number of entries that are decoded. An entry can take one byte on the wire but a
-    /// hundred in memory, so without a limit a frame could expand a hundredfold.
+    /// Maximum number of ledger entries that are decoded from one message. An entry can take one
+    /// byte on the wire but a hundred in memory, so without a limit a frame could expand a
+    /// hundredfold.
     pub const MAX_ENTRIES: usize = 1 << 16;
 }
 

@@ -144,7 +144,8 @@ impl BootstrapModel {
         NodeId([at as u8 + 1; 16])
     }
 
-    /// Mirrors `Core::bootstrap_state` for a node that knows no cluster.
+    /// Returns the response of node `to`, which knows no cluster, to a bootstrap query by node
+    /// `from`. Models `Core::bootstrap_state`.
     fn query(&self, from: usize, to: usize) -> PeerResponse {
         let mut answer = response(&self.plans[to], to as u8 + 1);
         let (bound, requester) = (self.bound[to].as_ref(), Self::node(from));

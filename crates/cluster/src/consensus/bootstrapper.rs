@@ -129,8 +129,8 @@ pub(crate) async fn run_bootstrap(core: Arc<Core>) {
 }
 
 /// Waits until the Raft engine delivers the first ledger entries. A node that was down while the
-/// others completed the bootstrap may have lost its seat since, so that no leader will ever contact
-/// it. In that case it follows the others.
+/// others completed the bootstrap may have been dropped from the Raft membership since, so that no
+/// leader will ever contact it. In that case it follows the others.
 async fn wait_for_bootstrap(core: Arc<Core>) {
     while let Some(running) =
         core.running().filter(|_| core.replication.replica.head().cluster.is_none())

@@ -31,7 +31,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Loads the last snapshot.
+    /// Creates the Raft state machine from the last saved ledger snapshot, or with an empty ledger.
     pub(crate) async fn load(db: Db, replica: Arc<Replica>) -> Result<Self, StoreError> {
         let saved = db.run(Db::load_snapshot).await?;
         let (meta, ledger) = match saved {

@@ -20,7 +20,7 @@ use weft_host::lock;
 use weft_mesh::net::Liveness;
 
 /// Timeout for sending a proposal to one voter, before the next voter is tried.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+const PROPOSE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between attempts to commit a proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(150);
 /// Maximum number of times that a proposal is forwarded.
@@ -46,9 +46,9 @@ impl Core {
             if left.is_zero() {
                 return Err(self.no_quorum(last));
             }
-            match self.attempt(request, &op, left.min(ATTEMPT_TIMEOUT)).await {
+            match self.attempt(request, &op, left.min(PROPOSE_ATTEMPT_TIMEOUT)).await {
                 Ok((at, outcome, by)) => {
-                    self.catch_up(at, by, left.max(ATTEMPT_TIMEOUT)).await?;
+                    self.catch_up(at, by, left.max(PROPOSE_ATTEMPT_TIMEOUT)).await?;
                     if !is_recovery_jump(Some(at), self.replication.replica.head().index) {
                         return Ok((at, outcome));
                     }
@@ -248,7 +248,8 @@ impl Core {
         }
     }
 
-    /// Sets `replace` in a `Join`: only the leader decides whether a name may be taken over.
+    /// Sets `replace` in a `Join` operation if its node name belongs to another member that has
+    /// been down for more than [`NAME_REUSE_DELAY`]. Only the leader decides this.
     fn resolve_replace(&self, op: Op) -> Op {
         let Op::Join { node, name, ranges, .. } = op else { return op };
         let holder = self.replication.replica.ledger().node_by_name(&name);
@@ -311,7 +312,7 @@ impl Core {
         }
         if self.is_leader(&running) {
             return self
-                .write(&running, message.request, message.op, ATTEMPT_TIMEOUT)
+                .write(&running, message.request, message.op, PROPOSE_ATTEMPT_TIMEOUT)
                 .await
                 .map(|(index, outcome)| ProposeReply { index, outcome })
                 .map_err(|why| no_leader(self.no_quorum(Some(why)).to_string()));
@@ -327,7 +328,7 @@ impl Core {
             return Err(no_leader(self.no_quorum(None).to_string()));
         };
         let onward = Propose { hops: message.hops + 1, ..message };
-        self.forward(leader, &onward, ATTEMPT_TIMEOUT).await.map_err(no_leader)
+        self.forward(leader, &onward, PROPOSE_ATTEMPT_TIMEOUT).await.map_err(no_leader)
     }
 
     /// Returns true if `node` holds a seat (is a Raft voter or learner) and may therefore forward

@@ -241,9 +241,10 @@ impl VoterPool {
         ]
     }
 
-    /// Returns the best voter set within `among`, if it is better than the current one. With
-    /// `risky`, the only requirement is that a majority of the new set responds. That is allowed
-    /// only if too few current voters stay, or if there is a single voter.
+    /// Returns the best set of Raft voters out of the candidates in `among`, if it is better than
+    /// the current set. With `risky`, the only requirement is that a majority of the new set
+    /// responds. That is allowed only if too few current voters stay, or if there is a single
+    /// voter.
     fn best(&self, among: SeatMask, risky: bool) -> Option<SeatMask> {
         let end: SeatMask = 1 << self.seats.len();
         // A change that the new voters cannot commit never completes, and blocks all later ones. So

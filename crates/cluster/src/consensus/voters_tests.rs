@@ -32,7 +32,8 @@ fn membership(members: &[u8], voters: &[u8]) -> MembershipView {
     }
 }
 
-/// Like `membership`, but the Nodes of `nodes` were deleted.
+/// Builds a membership view in which `nodes` are leaving because their Kubernetes Nodes were
+/// deleted.
 fn deleted(members: &[u8], voters: &[u8], nodes: &[u8]) -> MembershipView {
     let mut s = membership(members, voters);
     nodes

@@ -125,8 +125,8 @@ impl AdmissionState {
         self.awaits_voters || matches!(self.stage, Stage::Verifying | Stage::Duplicate)
     }
 
-    /// Returns the delay until the admission inputs are checked again, if polling is needed in
-    /// addition to notifications.
+    /// Returns the delay until the next check whether peers have admitted this node, or `None` if
+    /// notifications suffice.
     pub(super) fn poll_interval(&self) -> Option<Duration> {
         let waits = matches!(self.stage, Stage::Verifying | Stage::Waiting | Stage::CatchingUp);
         if waits || self.awaits_voters {

@@ -107,8 +107,8 @@ fn rejection_message(node: &str, duplicate: &DuplicateIdentity) -> String {
 
 /// Source of the peers' verdicts on this node's identity.
 pub trait IdentitySource: Send + Sync {
-    /// Returns a receiver that is notified whenever this node must yield to another machine, or no
-    /// longer has to.
+    /// Subscribes to the duplicate identity status. It is `Some` while this node must stop voting
+    /// and allocating because another machine has its identity.
     fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>>;
     /// Returns true if a peer has definitely admitted this node.
     fn is_admitted(&self) -> bool;

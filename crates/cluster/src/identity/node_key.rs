@@ -40,7 +40,8 @@ pub fn load_identity(state_dir: &Path) -> Result<Identity> {
     Ok(Identity::load_or_create(&key)?)
 }
 
-/// Renames the pending key to its final name. Call this once the consensus log exists.
+/// Renames a new node key's file from `identity.new` to `identity.key`. Call this once the
+/// consensus log exists.
 pub fn commit_key(state_dir: &Path) -> Result<()> {
     let [key, pending] = [KEY_FILE, PENDING_KEY_FILE].map(|name| state_dir.join(name));
     if key.exists() || !pending.exists() {
@@ -50,7 +51,8 @@ pub fn commit_key(state_dir: &Path) -> Result<()> {
     renamed.with_context(|| format!("cannot write {}; is STATE_DIR writable?", key.display()))
 }
 
-/// Renames `file`, which belongs to an identity whose other file is `missing`.
+/// Renames the node key or the consensus log (`file`) to `*.lost-TIMESTAMP` because the other of
+/// the two is `missing`. They are only valid together.
 fn move_aside(file: &Path, missing: &Path) -> Result<()> {
     let mut aside = file.as_os_str().to_owned();
     aside.push(format!(".lost-{}", now_ms()));

@@ -21,8 +21,8 @@ use weft_host::fs::{self, File, OpenOptions};
 
 /// Number of lines beyond the live leases after which the journal is compacted.
 const MAX_STALE_LINES: usize = 4096;
-/// Number of released leases that survive compaction. It matches the number of interfaces that can
-/// be awaiting deletion.
+/// Maximum number of released leases that the lease journal still lists after compaction. It
+/// matches the number of interfaces that can be awaiting deletion.
 const MAX_RELEASED_KEYS: usize = 512;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -179,7 +179,7 @@ impl Journal {
         self.file = File::open(&self.path).unwrap();
     }
 
-    /// Makes writes work again.
+    /// Makes journal writes succeed again after a test has simulated a full disk.
     #[cfg(test)]
     pub(super) fn restore_writes(&mut self) {
         self.file = OpenOptions::new().write(true).open(&self.path).unwrap();

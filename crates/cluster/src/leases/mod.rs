@@ -157,8 +157,8 @@ pub enum AllocationGate {
     Closed(String),
 }
 
-/// Whether this node is returning all its blocks (`DELETE /peer`). Addresses are leased only in the
-/// state `No`.
+/// Whether this node is leaving the cluster and returning all its address blocks (`DELETE /peer`).
+/// Addresses are leased only in the state `No`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Leaving {
     /// The node is not leaving.
@@ -172,7 +172,8 @@ pub enum Leaving {
 }
 
 impl Leaving {
-    /// Returns why no addresses are leased, or `None` if the node is not leaving.
+    /// Returns the error message for address requests while this node is leaving the cluster, or
+    /// `None` if it is not leaving.
     pub fn why(self) -> Option<&'static str> {
         match self {
             Self::No => None,
@@ -223,7 +224,8 @@ impl State {
         Ok(&mut self.journal)
     }
 
-    /// Journals a change before it is applied, and keeps any error for the status.
+    /// Writes a lease change to the journal before it is applied, and keeps any error for the
+    /// status.
     fn write(
         &mut self,
         change: impl FnOnce(&mut Journal) -> Result<(), JournalError>,
@@ -478,7 +480,8 @@ impl IpamService {
         self.lock().leaving = Leaving::Unsettled;
     }
 
-    /// Resumes allocation once the earlier run's proposal to leave can no longer be committed.
+    /// Resumes address allocation once an earlier agent run's proposal to leave the cluster can no
+    /// longer be committed.
     pub fn resolve_leave(&self) {
         {
             let mut state = self.lock();

@@ -34,7 +34,7 @@ pub enum ClaimFailed {
     Service(#[from] BackendError),
 }
 
-/// The recipient of an address.
+/// The attachment, if any, for which an IP address is requested.
 #[derive(Debug, Clone, Copy)]
 enum Requester<'a> {
     Key(&'a AttachmentKey),
@@ -286,7 +286,8 @@ impl IpamService {
         Ok(())
     }
 
-    /// Journals the lease with the addresses that the table now has for it.
+    /// Writes the lease of `key` to the journal, with the addresses that it now has in the lease
+    /// table.
     fn record(
         &self,
         state: &mut State,
@@ -505,9 +506,9 @@ impl IpamService {
         state.leases.values().filter(same).cloned().collect()
     }
 
-    /// Releases the superseded leases that no longer have an interface. The others are about to
-    /// lose their interface or were leaked with it, so they only give up their host ports, which
-    /// the new sandbox needs.
+    /// Releases the leases of a pod's earlier sandboxes (`superseded`) that no longer have an
+    /// interface, that is, are not in `wired`. The others are about to lose their interface or were
+    /// leaked with it, so they only give up their host ports, which the new sandbox needs.
     pub fn release_superseded(
         &self,
         superseded: Vec<LeaseInfo>,

@@ -30,7 +30,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
 const DONATE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Total timeout for asking other nodes to donate addresses during one refill of the pool, so that
 /// a waiting request gets the result in time.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(12);
+const DONATION_ROUND_TIMEOUT: Duration = Duration::from_secs(12);
 /// Initial backoff after a failure to acquire a spare block before the address pool runs out. It
 /// doubles with each attempt.
 const MIN_PREFETCH_BACKOFF: Duration = Duration::from_secs(5);
@@ -226,7 +226,7 @@ impl Supplier {
         family: Family,
         pending: &mut Option<RequestId>,
     ) -> Result<(), String> {
-        let deadline = Instant::now() + ROUND_TIMEOUT;
+        let deadline = Instant::now() + DONATION_ROUND_TIMEOUT;
         let mut backoff = DONOR_PASS_BACKOFF;
         for _ in 1..MAX_DONOR_PASSES {
             let before = self.client.ledger().head().index;

@@ -13,7 +13,7 @@ pub(crate) struct PoolState {
     pub block_size: u64,
 }
 
-/// How to refill the pool.
+/// Whether and how urgently this node's pool of free addresses must be refilled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refill {
     /// The pool has enough addresses.

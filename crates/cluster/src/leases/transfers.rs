@@ -26,8 +26,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// the ledger. Each return is replicated to every node, and none is urgent.
 const FRAGMENT_RETURN_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The reason that a donor gives if it has nothing to spare now but may have soon. Requesters match
-/// this text.
+/// The reason with which a node declines a peer's request for addresses while its own pods wait for
+/// some. The node may have addresses to spare soon. Requesters match this text.
 pub(super) const PODS_WAITING_REASON: &str = "pods wait for addresses here";
 
 /// In-memory state of the pending prefix transfers, in addition to what is persisted on disk.
@@ -209,7 +209,8 @@ impl Donations {
         !transfers.aborted.is_empty() || !transfers.timed_out.is_empty()
     }
 
-    /// Persists the transfer of a withheld prefix, and then commits it.
+    /// Saves a pending prefix transfer to disk, and then commits it to the ledger. The prefix must
+    /// already be excluded from allocation.
     async fn persist_and_commit(
         &self,
         transfer: PendingTransfer,

@@ -14,10 +14,11 @@ use weft_host::machine::now_ms;
 /// Staging directory in `STATE_DIR` for archiving the files of a cluster that this node has left.
 /// If it exists at startup, archiving is not finished.
 const STAGING_DIR: &str = "leaving";
-/// Name prefix of an archive directory. A timestamp follows.
+/// Name prefix of a directory that archives the state of a cluster that this node has left. A
+/// timestamp follows.
 const ARCHIVE_PREFIX: &str = "former-";
-/// Maximum number of archives to keep. A test machine may join a different cluster every day, with
-/// nobody watching its disk usage.
+/// Maximum number of archives of former clusters' state that are kept in `STATE_DIR`. A test
+/// machine may join a different cluster every day, with nobody watching its disk usage.
 const MAX_ARCHIVES: usize = 8;
 /// Files in `STATE_DIR` that describe the directory rather than the cluster, and are not archived.
 const UNARCHIVED_FILES: [&str; 2] = [format::FILE, owner::FILE];

@@ -8,7 +8,8 @@ use weft_proto::id::NodeId;
 
 /// Largest number of members for which every node connects to every other node.
 pub const MAX_FULL_MESH_SIZE: usize = 16;
-/// Number of connections to random members that a node maintains in a larger cluster.
+/// Number of connections to random members that a node maintains in a cluster that is too large for
+/// a full mesh.
 pub const MIN_NEIGHBORS: usize = 8;
 /// Number of connections above which a node closes idle ones. If it were equal to
 /// [`MIN_NEIGHBORS`], one end could close its ninth connection, which the other end needs as its

@@ -144,13 +144,15 @@ impl CloneRejections {
         }
     }
 
-    /// Restores a rejection that a previous run of the agent received.
+    /// Restores a peer's rejection of this node as a duplicate, which a previous agent run
+    /// received.
     pub fn restore(&mut self, duplicate: DuplicateIdentity, now: Instant) {
         let DuplicateIdentity { by, message } = duplicate;
         self.0.insert(by, CloneRejection { message, at: now, restored: true });
     }
 
-    /// Returns true if a peer has rejected this run recently, and is expected to do so again.
+    /// Returns true if a peer has recently rejected this node as a duplicate during the current
+    /// agent run, and is expected to do so again.
     fn is_rejected(&self, now: Instant) -> bool {
         let is_recent = |rejection: &CloneRejection| {
             now.saturating_duration_since(rejection.at) < REJECTION_TTL
@@ -180,8 +182,8 @@ impl CloneRejections {
         self.0.keys().copied().collect()
     }
 
-    /// Decides whether this node must yield. `accepting` lists the nodes that have admitted it, and
-    /// since when.
+    /// Decides whether this node must yield to another machine that has the same identity.
+    /// `accepting` lists the nodes that have admitted it, and since when.
     ///
     /// - This node continues if more nodes accept it than reject it. So at most one of two machines
     ///   continues, and a single peer that knows the wrong machine cannot stop the right one.
@@ -235,7 +237,7 @@ mod tests {
     use super::*;
 
     const X: NodeId = NodeId([9; 16]);
-    const QUARANTINE: Duration = Duration::from_secs(600);
+    const QUARANTINE_PERIOD: Duration = Duration::from_secs(600);
 
     fn node(number: u8) -> NodeId {
         NodeId([number; 16])
@@ -251,31 +253,31 @@ mod tests {
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut holders = IdentityHolders::default();
         assert_eq!(
-            holders.quarantine_wait(X, machine(2), start, QUARANTINE),
+            holders.quarantine_wait(X, machine(2), start, QUARANTINE_PERIOD),
             None,
             "no machine was rejected"
         );
         holders.record_rejection(X, machine(2), machine(1), start);
         holders.record_disconnect(X, after(10));
-        let wait = holders.quarantine_wait(X, machine(2), after(30), QUARANTINE).unwrap();
+        let wait = holders.quarantine_wait(X, machine(2), after(30), QUARANTINE_PERIOD).unwrap();
         let seconds = Duration::from_secs;
         assert_eq!(
             (wait.holder, wait.silent, wait.remaining),
             (machine(1), seconds(20), seconds(580))
         );
         // The original restarts, at its old address or at a new one.
-        assert_eq!(holders.quarantine_wait(X, machine(1), after(30), QUARANTINE), None);
-        assert_eq!(holders.quarantine_wait(X, machine(3), after(30), QUARANTINE), None);
+        assert_eq!(holders.quarantine_wait(X, machine(1), after(30), QUARANTINE_PERIOD), None);
+        assert_eq!(holders.quarantine_wait(X, machine(3), after(30), QUARANTINE_PERIOD), None);
         assert_eq!(
-            holders.quarantine_wait(X, machine(2), after(610), QUARANTINE),
+            holders.quarantine_wait(X, machine(2), after(610), QUARANTINE_PERIOD),
             None,
             "the quarantine has expired"
         );
         // Once the clone is admitted, the original is the one that must wait.
         holders.record_admission(X, machine(2), after(610));
         holders.record_rejection(X, machine(1), machine(2), after(620));
-        assert_eq!(holders.quarantine_wait(X, machine(2), after(621), QUARANTINE), None);
-        assert!(holders.quarantine_wait(X, machine(1), after(621), QUARANTINE).is_some());
+        assert_eq!(holders.quarantine_wait(X, machine(2), after(621), QUARANTINE_PERIOD), None);
+        assert!(holders.quarantine_wait(X, machine(1), after(621), QUARANTINE_PERIOD).is_some());
     }
 
     #[test]
@@ -308,7 +310,7 @@ mod tests {
         };
         let evaluate = |rejections: &mut CloneRejections, accepting: &[u8], at: Instant| {
             let accepting: Vec<_> = accepting.iter().map(|n| (node(*n), later)).collect();
-            rejections.evaluate(X, &accepting, at, QUARANTINE).map(|duplicate| duplicate.by)
+            rejections.evaluate(X, &accepting, at, QUARANTINE_PERIOD).map(|duplicate| duplicate.by)
         };
         let mut rejections = CloneRejections::default();
         assert_eq!(evaluate(&mut rejections, &[], later), None, "no peers and no rejections");
@@ -327,7 +329,7 @@ mod tests {
         // The peer that rejected the node now admits it.
         assert_eq!(evaluate(&mut rejections, &[1], later), None);
         reject(&mut rejections, 1);
-        let much_later = start + QUARANTINE;
+        let much_later = start + QUARANTINE_PERIOD;
         assert_eq!(
             evaluate(&mut rejections, &[], much_later),
             Some(node(1)),
@@ -349,12 +351,12 @@ mod tests {
     #[test]
     fn stale_rejection_is_dropped_once_other_peers_accept_the_node() {
         let start = Instant::now();
-        let later = start + QUARANTINE;
+        let later = start + QUARANTINE_PERIOD;
         let mut rejections = CloneRejections::default();
         rejections.record(node(1), "by 1".into(), start);
-        assert_eq!(rejections.evaluate(X, &[(node(2), start)], later, QUARANTINE), None);
+        assert_eq!(rejections.evaluate(X, &[(node(2), start)], later, QUARANTINE_PERIOD), None);
         assert_eq!(
-            rejections.evaluate(X, &[], later, QUARANTINE),
+            rejections.evaluate(X, &[], later, QUARANTINE_PERIOD),
             None,
             "a later partition does not revive it"
         );
@@ -412,7 +414,7 @@ mod tests {
                         rejections.record(node(peer), String::new(), start);
                     }
                 }
-                rejections.evaluate(X, &accepting, later, QUARANTINE).is_none()
+                rejections.evaluate(X, &accepting, later, QUARANTINE_PERIOD).is_none()
             };
             prop_assert!(!(continues(0) && continues(1)));
         }

@@ -105,7 +105,8 @@ impl MemberIndex {
             && (&rebuilt.suspects, rebuilt.checksum) == (&self.suspects, self.checksum)
     }
 
-    /// Applies an update that was also passed to foca.
+    /// Applies a SWIM member update to the index, if it is new. The caller also passes it to foca,
+    /// the SWIM library.
     pub(crate) fn apply(&mut self, update: &Member<SwimId>) {
         if self.is_new(update) {
             self.put(update.id().node, Some(update));

@@ -28,7 +28,8 @@ impl RecentClusterMember {
         }
     }
 
-    /// Returns the member's name, if its handshake is recent.
+    /// Returns the name of the last cluster member that authenticated to this node, if that was
+    /// within `RECENT_MEMBER_TTL`.
     pub fn member(&self, now: Instant) -> Option<String> {
         let (name, at) = self.0.as_ref()?;
         (now.saturating_duration_since(*at) < RECENT_MEMBER_TTL).then(|| name.clone())

@@ -84,7 +84,7 @@ struct AnnounceState {
     removed: Vec<SwimId>,
 }
 
-/// What the transport reports about members.
+/// The state of the QUIC connections to peers, as an input to SWIM failure detection.
 #[derive(Default)]
 pub(crate) struct Peers {
     /// Connected peers and their sessions.

@@ -22,10 +22,10 @@ const MAX_TOMBSTONES: usize = 10_000;
 const MAX_RECORDS_PER_RESPONSE: usize = 4_000;
 /// Exclusive upper limit for the incarnation (agent start time) and the version of a node record.
 /// No clock or counter reaches it, so a record with such a value could never be superseded.
-const STAMP_LIMIT: u64 = 1 << 53;
+const INCARNATION_AND_VERSION_LIMIT: u64 = 1 << 53;
 /// Milliseconds by which a removed node's new session (agent run) must have started after the
 /// removed one for the node to be readmitted.
-const READMIT_AFTER_MS: u64 = 600_000;
+const READMISSION_DELAY_MS: u64 = 600_000;
 
 /// The result of offering a record to the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,8 @@ pub struct Records {
     first_hand: BTreeSet<NodeId>,
 }
 
-/// Returns the key by which the records of a node are ordered.
+/// Returns a node record's (incarnation, version). Of two records of one node, the one with the
+/// greater pair is newer.
 pub(crate) fn stamp(record: &NodeRecord) -> (u64, u64) {
     (record.incarnation, record.version)
 }
@@ -86,7 +87,9 @@ fn validate(record: &NodeRecord) -> Result<(), &'static str> {
     if record.mesh_port == 0 {
         return Err("port 0");
     }
-    if record.incarnation >= STAMP_LIMIT || record.version >= STAMP_LIMIT {
+    if record.incarnation >= INCARNATION_AND_VERSION_LIMIT
+        || record.version >= INCARNATION_AND_VERSION_LIMIT
+    {
         return Err("stamp");
     }
     Ok(())
@@ -167,7 +170,7 @@ impl Records {
         self.records.keys().copied()
     }
 
-    /// Returns a counter that changes whenever the table may have changed.
+    /// Returns a counter that changes whenever the table of node records may have changed.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -292,7 +295,10 @@ impl Records {
         let full = self.records.len() >= MAX_RECORDS;
         let records = Arc::make_mut(&mut self.records);
         match records.get_mut(&record.node) {
-            Some(_) if record.node == self.me && record.incarnation + 1 >= STAMP_LIMIT => {
+            Some(_)
+                if record.node == self.me
+                    && record.incarnation + 1 >= INCARNATION_AND_VERSION_LIMIT =>
+            {
                 OfferResult::Rejected("implausible incarnation for this node")
             }
             Some(mine) if record.node == self.me => {
@@ -314,8 +320,9 @@ impl Records {
         }
     }
 
-    /// Stores a record that its node has sent itself. The first one on a connection replaces even a
-    /// record with a later stamp, which was secondhand or from another run.
+    /// Stores a node record that was received directly from the node that it describes. The first
+    /// one on a connection replaces even a record with a higher (incarnation, version), which came
+    /// from a third node or from another agent run.
     pub(crate) fn offer_first_hand(&mut self, record: impl Into<Arc<NodeRecord>>) -> OfferResult {
         let record = record.into();
         let node = record.node;
@@ -366,11 +373,11 @@ impl Records {
         // The node may have been expired already.
         let fallback = self.tombstone(node).map_or(now_ms, |limit| now_ms.min(limit));
         let incarnation = self.remove_record(node).map_or(fallback, |r| r.incarnation);
-        self.add_tombstone(node, incarnation.saturating_add(READMIT_AFTER_MS));
+        self.add_tombstone(node, incarnation.saturating_add(READMISSION_DELAY_MS));
     }
 
-    /// Removes a dead node. Any later session is accepted, and so is the same session if the node
-    /// sends its record itself.
+    /// Removes the record of a dead node. A record from a later run of its agent is still accepted,
+    /// and so is one from the same run if the node sends it itself.
     pub fn expire(&mut self, node: NodeId) {
         if node == self.me {
             return;

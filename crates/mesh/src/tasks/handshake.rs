@@ -32,7 +32,8 @@ const MAX_HANDSHAKE_FRAME_LEN: usize = 64 << 10;
 pub const PEER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for checking whether a node responds at its known addresses.
 pub const CLONE_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The reason why a connection to an unknown node must wait; see
+/// Error message for a connection to an unknown node, which must wait until a previously known peer
+/// confirms that this node is not a duplicate; see
 /// [`crate::membership::duplicate_identity::CloneRejections::may_connect`].
 const NOT_YET_ADMITTED: &str = "waiting for previously known peers to admit this node first";
 /// Time for in-flight requests to finish on the redundant one of two connections to a peer.
@@ -86,8 +87,8 @@ fn hello(
     }
 }
 
-/// Verifies the peer's proof, before anything else in its hello is used. Returns the index of the
-/// matching key.
+/// Verifies the peer's HMAC proof that it has the cluster key, before anything else in its hello is
+/// used. Returns the index of the matching key.
 fn authenticate(
     state: &State,
     role: Role,
@@ -292,7 +293,8 @@ async fn send_proof(quic: &quinn::Connection, ack: &HelloAck) {
     }
 }
 
-/// Receives and verifies what [`send_proof`] sent.
+/// Returns the hello of a peer that rejected this node, if the peer proves in time that it has the
+/// cluster key (see [`send_proof`]).
 async fn receive_proof(
     state: &State,
     quic: &quinn::Connection,

@@ -70,8 +70,8 @@ fn candidates(state: &State, node: NodeId) -> impl Iterator<Item = Arc<Conn>> {
     other_sites.into_iter().chain(same_site).take(MAX_RELAY_CANDIDATES)
 }
 
-/// Sends a frame in the background. It is dropped if too many are in flight, and QUIC retransmits
-/// the packet.
+/// Sends a frame with a relayed QUIC packet in the background. It is dropped if too many are in
+/// flight, and QUIC retransmits the packet.
 fn forward(state: &Arc<State>, to: Arc<Conn>, frame: Frame) {
     let Ok(permit) = Arc::clone(&state.transport.notify_permits).try_acquire_owned() else {
         return state.count("notify_dropped");

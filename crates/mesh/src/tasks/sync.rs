@@ -20,7 +20,7 @@ use crate::state::{State, lock};
 use crate::transport::pool::Conn;
 
 /// Number of peers to which new node records are pushed.
-pub const FAN_OUT: usize = 4;
+pub const RUMOR_FANOUT: usize = 4;
 /// Time for which new node records are batched before they are pushed to peers.
 pub const COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of node records per rumor (a gossip message that pushes new records). That stays
@@ -166,7 +166,7 @@ pub(crate) async fn rumor_loop(state: Arc<State>) {
             // This node's own record goes to all connected peers, because they accept it from no
             // other source.
             let own = records.iter().any(|r| r.node == state.own.me);
-            let count = if own { usize::MAX } else { FAN_OUT };
+            let count = if own { usize::MAX } else { RUMOR_FANOUT };
             for rumor in rumors(&records) {
                 for conn in random_peers(&state, count, from) {
                     send::notify(&state, &conn, &rumor).await;

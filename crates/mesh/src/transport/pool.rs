@@ -60,7 +60,8 @@ impl SilenceTimer {
         Self { packets: 0, checked_at: now, duration: Duration::ZERO }
     }
 
-    /// Returns the duration of the silence. If this node itself was stalled (a paused or
+    /// Returns how long the connection's count of received `packets` has not changed, adding at
+    /// most [`MAX_CHECK_INTERVAL`] per call. If this node itself was stalled (a paused or
     /// memory-starved machine), it has not yet read the packets that arrived meanwhile, and must
     /// not blame its neighbors.
     fn measure(&mut self, packets: u64, now: Instant) -> Duration {
@@ -160,8 +161,8 @@ impl Conn {
         self.usage.used_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Records, by frame kind, what other components use the connection for. Gossip, the ledger and
-    /// tunnel keys can come from any peer, so they do not count.
+    /// Records whether a frame of this `kind` is a one-off query or a reason to keep the connection
+    /// open. Gossip, the ledger and tunnel keys can come from any peer, so they do not count.
     pub(crate) fn record_use(&self, kind: u16) {
         const ANY: [u16; 4] =
             [LedgerHead::KIND, LedgerPull::KIND, TunnelKeyQuery::KIND, TunnelKeys::KIND];
@@ -178,9 +179,9 @@ impl Conn {
         self.usage.busy.load(Ordering::Acquire) > 0
     }
 
-    /// Returns true if the connection was only used for one-off queries, and these are answered. A
-    /// pod that connects to policy-restricted pods on all nodes makes all of them query its node
-    /// for the holder of the address.
+    /// Returns true if the connection was only used for one-off queries, and these are answered.
+    /// Such connections can be numerous: if a pod connects to policy-restricted pods on all nodes,
+    /// each node asks the pod's node which pod has the source address.
     fn is_query_done(&self) -> bool {
         !self.is_busy()
             && self.usage.queried.load(Ordering::Relaxed)

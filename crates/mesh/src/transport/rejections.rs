@@ -99,9 +99,9 @@ impl RejectionLog {
         });
     }
 
-    /// Returns the rejections that are still relevant. In a large cluster, an admitted node
-    /// connects to only a few peers and may never dial this node again, so `is_alive` tells whether
-    /// it has joined.
+    /// Returns the handshake rejections that were repeated recently or whose node has not joined
+    /// since. In a large cluster, an admitted node connects to only a few peers and may never dial
+    /// this node again, so `is_alive` tells whether it has joined.
     pub(crate) fn active(
         &self,
         now: Instant,

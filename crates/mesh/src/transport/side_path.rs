@@ -14,15 +14,15 @@ use weft_host::lock;
 
 use super::relays::Relays;
 
-/// Maximum number of QUIC packets in each side path queue: those waiting to be read, and those
-/// waiting to be relayed.
+/// Capacity of each queue of QUIC packets that travel through a third node: those waiting to be
+/// read, and those waiting to be relayed.
 const MAX_QUEUED_PACKETS: usize = 256;
 
 /// A callback that receives every sent packet and its destination.
 pub type Carrier = Box<dyn Fn(SocketAddr, &[u8]) + Send + Sync>;
 
-/// The queues and hooks that connect the QUIC socket to paths through a third node: the detours for
-/// pod traffic, and relays.
+/// The queues and hooks that let the QUIC socket reach a peer through a third node: either over the
+/// detour that pod traffic takes around a failing tunnel, or relayed by another agent.
 #[derive(Default)]
 pub struct SidePath {
     carrier: OnceLock<Carrier>,
@@ -44,7 +44,8 @@ impl SidePath {
         let _ = self.carrier.set(carrier);
     }
 
-    /// Injects a packet that arrived on a side path, as if the socket had received it from `from`.
+    /// Injects a QUIC packet that arrived through a third node, as if the socket had received it
+    /// from `from`.
     pub fn deliver(&self, from: SocketAddr, packet: &[u8]) {
         let reader = {
             let mut inbox = lock(&self.inbox);
@@ -96,7 +97,8 @@ impl SidePath {
         }
     }
 
-    /// Returns the next injected packet. If there is none, `reader` is woken when one arrives.
+    /// Returns the next QUIC packet that arrived through a third node. If there is none, `reader`
+    /// is woken when one arrives.
     pub(super) fn receive(&self, reader: &Waker) -> Option<(SocketAddr, Vec<u8>)> {
         let mut inbox = lock(&self.inbox);
         let packet = inbox.packets.pop_front();

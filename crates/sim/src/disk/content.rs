@@ -13,7 +13,8 @@ const SECTOR_SIZE: usize = 512;
 /// copied.
 pub(super) const PAGE_SIZE: usize = 4096;
 
-/// Maximum number of page buffers kept for reuse: about as many as a commit changes.
+/// Maximum number of page buffers that the simulated disk keeps for reuse: about as many as a
+/// database commit changes.
 const MAX_SPARE_PAGES: usize = 32;
 
 #[derive(Debug, Clone)]

@@ -11,8 +11,8 @@ impl SimMesh {
         lock(&self.gossip.records).leaves(summary, head)
     }
 
-    /// Compares a peer's state for the differing leaves of an anti-entropy exchange with this
-    /// node's, like `sync::handle_part`.
+    /// Responds to a peer's list of record versions in an anti-entropy exchange with the node
+    /// records that the peer lacks, and merges its member states, like `sync::handle_part`.
     pub(super) fn handle_part(
         &self,
         from: NodeId,
@@ -95,7 +95,7 @@ pub(super) async fn rumor_loop(mesh: Arc<SimMesh>) {
         }
         for (from, records) in groups {
             let own = records.iter().any(|r| r.node == mesh.me);
-            let count = if own { usize::MAX } else { FAN_OUT };
+            let count = if own { usize::MAX } else { RUMOR_FANOUT };
             for rumor in rumors(&records) {
                 for node in mesh.random_peers(count, from) {
                     mesh.send(node, rumor.clone());

@@ -92,7 +92,7 @@ pub(super) async fn view_loop(mesh: Arc<SimMesh>) {
     }
 }
 
-/// Mirrors `dialer::maintain_target`: keeps a connection to one configured peer.
+/// Keeps a connection to one configured peer, like `dialer::maintain_target`.
 pub(super) async fn maintain_target(mesh: Arc<SimMesh>, target: usize) {
     let mut failures = 0;
     loop {

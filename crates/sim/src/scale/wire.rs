@@ -14,7 +14,7 @@ use weft_proto::wire::v1::{
 use weft_mesh::records::reconcile::PartDiff;
 
 /// One-way latency between any two nodes.
-pub(super) const LATENCY: Duration = Duration::from_micros(500);
+pub(super) const ONE_WAY_LATENCY: Duration = Duration::from_micros(500);
 /// Bandwidth of every node's uplink: 1 Gbit/s.
 pub(super) const UPLINK_BYTES_PER_US: u64 = 125;
 /// Bytes per packet for the IPv4 and UDP headers, and for QUIC's short header, frame header and

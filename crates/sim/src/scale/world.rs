@@ -19,7 +19,7 @@ use weft_mesh::membership::swim::{ANNOUNCE_INTERVAL, Input};
 use weft_mesh::membership::timer::TimerEntry;
 use weft_mesh::records::table::Records;
 use weft_mesh::tasks::dialer::MAINTENANCE_INTERVAL;
-use weft_mesh::tasks::sync::{COALESCE_DELAY, FAN_OUT, MAX_RUMOR_RECORDS, sync_interval};
+use weft_mesh::tasks::sync::{COALESCE_DELAY, MAX_RUMOR_RECORDS, RUMOR_FANOUT, sync_interval};
 use weft_mesh::transport::pool::SILENCE_TIMEOUT;
 use weft_mesh::transport::tls::{HANDSHAKE_TIMEOUT, QUIC_IDLE_TIMEOUT};
 
@@ -301,7 +301,7 @@ impl World {
             self.hosts[peer].load.sent += acks;
             self.hosts[host].load.received += acks;
             let from = self.hosts[host].me;
-            self.schedule_at(peer, at + wire::LATENCY, Event::Deliver(from, msg));
+            self.schedule_at(peer, at + wire::ONE_WAY_LATENCY, Event::Deliver(from, msg));
         }
         let now = self.now;
         if let Some(conn) = self.hosts[host].conns.get_mut(&to) {
@@ -338,10 +338,10 @@ impl World {
         self.hosts[host].load.received += wire::ACCEPT_BYTES;
         self.hosts[peer].load.handshakes += 1;
         // The peer's single thread handles handshakes one at a time.
-        let handshake_done = (sent_at + wire::LATENCY).max(self.hosts[peer].load.cpu_free)
+        let handshake_done = (sent_at + wire::ONE_WAY_LATENCY).max(self.hosts[peer].load.cpu_free)
             + wire::HANDSHAKE_CPU_TIME;
         self.hosts[peer].load.cpu_free = handshake_done;
-        let done = handshake_done + wire::LATENCY * 3;
+        let done = handshake_done + wire::ONE_WAY_LATENCY * 3;
         let ok = done - now < HANDSHAKE_TIMEOUT;
         self.schedule_at(host, done.min(now + HANDSHAKE_TIMEOUT), Event::DialFinished(to, ok));
     }
@@ -466,7 +466,7 @@ impl World {
         }
         for (from, records) in groups {
             let own = records.iter().any(|r| r.node == me);
-            let count = if own { usize::MAX } else { FAN_OUT };
+            let count = if own { usize::MAX } else { RUMOR_FANOUT };
             let peers: Vec<_> =
                 self.hosts[host].conns.keys().filter(|n| Some(**n) != from).copied().collect();
             for chunk in records.chunks(MAX_RUMOR_RECORDS) {

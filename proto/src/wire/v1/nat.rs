@@ -42,7 +42,8 @@ impl EndpointQuery {
     pub const MAX_NODES: usize = 256;
 }
 
-/// Response to [`EndpointQuery`]: the addresses after NAT of the queried nodes whose tunnels work.
+/// Response to [`EndpointQuery`]: the public (post-NAT) address and port of each queried node to
+/// which the responder has a working encrypted tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// Each node's address and port after NAT.

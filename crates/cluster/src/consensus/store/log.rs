@@ -48,7 +48,7 @@ impl TailCache {
         self.0.drain(..self.0.len().saturating_sub(Self::MAX_ENTRIES));
     }
 
-    /// Returns the entries in the range if all of them are cached.
+    /// Returns the Raft log entries in an index range if all of them are cached.
     fn range(&self, from: Bound<u64>, to: Bound<u64>) -> Option<Vec<Entry>> {
         let (Bound::Included(from), Bound::Excluded(to)) = (from, to) else { return None };
         let (first, last) = (self.0.front()?.log_id.index, self.0.back()?.log_id.index);

@@ -334,8 +334,8 @@ impl Db {
         })
     }
 
-    /// Saves entries that the replica is about to publish, and drops those up to `prune_to`. On a
-    /// voter this is the second write of an entry, after the Raft log. An entry is known to be
+    /// Saves ledger entries that the replica is about to publish, and drops those up to `prune_to`.
+    /// On a voter this is the second write of an entry, after the Raft log. An entry is known to be
     /// committed only once a majority has it, and a node that restarts without a quorum must still
     /// know that for every entry that it has acted on. Writing only the position would need an
     /// fsync too.
@@ -370,7 +370,7 @@ impl Db {
         })
     }
 
-    /// Loads the saved replica.
+    /// Loads the local ledger replica from disk: a snapshot and the entries after it.
     pub(crate) fn load_replica(&self) -> Result<SavedReplica, StoreError> {
         let snapshot = self.get_bytes(REPLICA)?;
         let step = || -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {

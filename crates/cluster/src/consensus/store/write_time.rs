@@ -10,11 +10,12 @@ use std::time::Duration;
 use weft_host::lock;
 
 /// Number of recent writes that are sampled. A single slow write says nothing about the disk.
-const MAX_SAMPLES: usize = 7;
+const MAX_WRITE_LATENCY_SAMPLES: usize = 7;
 /// Number of write latencies added to a timeout. A write is synced and usually queues behind an
 /// earlier one, and the same applies to the node that waits for the response.
 const LATENCY_MULTIPLIER: u32 = 3;
-/// Cap on the extra timeout. However slow the disk is, a dead leader must eventually be detected.
+/// Maximum time that is added to consensus timeouts to allow for slow disks. However slow the disk
+/// is, a dead leader must eventually be detected.
 const MAX_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Latencies of the most recent writes.
@@ -26,7 +27,7 @@ impl WriteTimes {
     pub(crate) fn record(&self, took: Duration) {
         let mut last = lock(&self.0);
         last.push_back(took);
-        if last.len() > MAX_SAMPLES {
+        if last.len() > MAX_WRITE_LATENCY_SAMPLES {
             last.pop_front();
         }
     }

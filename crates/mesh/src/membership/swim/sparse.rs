@@ -47,8 +47,8 @@ pub(crate) struct SparseProbe {
 }
 
 impl SparseProbe {
-    /// Returns when the probe is due. That is earlier if the previous probe is still `unacked`,
-    /// because foca evaluates a probe only when it starts the next one.
+    /// Returns when the next SWIM probe is due. That is earlier if the previous probe is still
+    /// `unacked`, because foca evaluates a probe only when it starts the next one.
     pub(crate) fn due(&self, unacked: Option<u8>) -> Instant {
         if unacked.is_some() { self.timeout_at } else { self.next }
     }
@@ -70,8 +70,8 @@ impl Swim {
         self.live_count() >= MAX_FULL_MESH_SIZE
     }
 
-    /// Extends a foca timer if the mesh is sparse. Returns `None` for the next probe, which is
-    /// stored in `self.probe` instead.
+    /// Lengthens a SWIM timer if the cluster is too large for a full mesh. Returns `None` for the
+    /// timer of the next probe in such a cluster, which is stored in `self.probe` instead.
     pub(crate) fn adjust_timer(
         &mut self,
         now: Instant,
@@ -200,8 +200,8 @@ impl Swim {
         self.drain_output(now);
     }
 
-    /// Merges the view that the peer `from` has of some members. The peer counts `alive` live
-    /// members. Nothing from it is gossiped, because all nodes compare their views.
+    /// Merges the SWIM member states that the peer `from` reported. The peer counts `alive` live
+    /// members. These states are not gossiped further, because all nodes compare their views.
     ///
     /// A few differences are missed updates. If one side considers many members dead that the other
     /// considers alive, there are two explanations. The neighbors that still respond to this node

@@ -83,7 +83,7 @@ fn removed_node_is_rejected_until_a_much_later_session() {
     assert_eq!(store.filter_removed([NodeId([1; 16]), two, NodeId([3; 16])]), [two]);
     assert!(matches!(store.offer(record(2, 5, 9)), OfferResult::Rejected(_)));
     assert!(store.compare(store.iter(), &[(two, 5, 9)]).1.is_empty());
-    assert_eq!(store.offer(record(2, 5 + READMIT_AFTER_MS + 1, 0)), OfferResult::Accepted);
+    assert_eq!(store.offer(record(2, 5 + READMISSION_DELAY_MS + 1, 0)), OfferResult::Accepted);
     store.remove(two, 0);
     store.readmit(two);
     assert_eq!(store.offer(record(2, 5, 1)), OfferResult::Accepted);
@@ -105,9 +105,9 @@ fn expired_node_returns_by_sending_its_own_record() {
     assert!(!store.is_removed(two));
     // Expiring and then removing a node is equivalent to only removing it.
     store.expire(two);
-    store.remove(two, 10 * READMIT_AFTER_MS);
+    store.remove(two, 10 * READMISSION_DELAY_MS);
     assert!(matches!(store.offer_first_hand(record(2, 5, 3)), OfferResult::Rejected(_)));
-    assert_eq!(store.offer(record(2, 5 + READMIT_AFTER_MS + 1, 0)), OfferResult::Accepted);
+    assert_eq!(store.offer(record(2, 5 + READMISSION_DELAY_MS + 1, 0)), OfferResult::Accepted);
 }
 
 /// Simulates months of node churn.
@@ -134,7 +134,14 @@ fn first_hand_record_overrides_secondhand_records() {
     let mut store = Records::new(record(1, 1, 0));
     let two = NodeId([2; 16]);
     // A forged record arrives first, with a stamp that only a first-hand record can override.
-    assert_eq!(store.offer(record(2, STAMP_LIMIT - 1, STAMP_LIMIT - 1)), OfferResult::Accepted);
+    assert_eq!(
+        store.offer(record(
+            2,
+            INCARNATION_AND_VERSION_LIMIT - 1,
+            INCARNATION_AND_VERSION_LIMIT - 1
+        )),
+        OfferResult::Accepted
+    );
     assert_eq!(store.offer_first_hand(record(2, 5, 1)), OfferResult::Accepted);
     assert_eq!(store.get(two).map(stamp), Some((5, 1)));
     assert!(
@@ -160,15 +167,20 @@ fn first_hand_record_overrides_secondhand_records() {
 #[test]
 fn stamps_that_could_never_be_superseded_are_rejected() {
     let mut store = Records::new(record(1, 10, 3));
-    for (i, v) in [(u64::MAX, 0), (0, u64::MAX), (STAMP_LIMIT, 1), (1, STAMP_LIMIT)] {
+    for (i, v) in [
+        (u64::MAX, 0),
+        (0, u64::MAX),
+        (INCARNATION_AND_VERSION_LIMIT, 1),
+        (1, INCARNATION_AND_VERSION_LIMIT),
+    ] {
         assert_eq!(store.offer(record(2, i, v)), OfferResult::Rejected("stamp"));
     }
-    let last = NodeRecord { incarnation: STAMP_LIMIT - 1, ..record(1, 1, 1) };
+    let last = NodeRecord { incarnation: INCARNATION_AND_VERSION_LIMIT - 1, ..record(1, 1, 1) };
     assert!(matches!(store.offer(last), OfferResult::Rejected(_)));
     assert_eq!(store.own().map(stamp), Some((10, 3)));
     // A peer with a different record of this node gets the correct one.
     let me = NodeId([1; 16]);
-    let (to_send, _) = store.compare(store.iter(), &[(me, STAMP_LIMIT - 1, 1)]);
+    let (to_send, _) = store.compare(store.iter(), &[(me, INCARNATION_AND_VERSION_LIMIT - 1, 1)]);
     assert_eq!(to_send, [Arc::new(record(1, 10, 3))]);
 }
 
