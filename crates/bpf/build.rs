@@ -13,8 +13,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const OBJECT: &str = "c/fastpath.o";
 const PROGRAMS: [&str; 5] = ["forward", "learn_pod", "learn_tunnel", "learn_outer", "decapsulate"];
-/// The numbers by which the generated instructions refer to the state, the other maps and the
-/// load-time constants. `relocate` in programs.rs resolves them.
+/// The placeholder numbers by which the compiled eBPF code refers to the ELF symbols of its maps
+/// and load-time constants. `relocate` in programs.rs resolves them.
 const SYMBOLS: [(&str, i32); 6] = [
     (".bss", 0),
     ("flows_v4", 1),

@@ -79,7 +79,8 @@ impl PodRoute {
         RouteSpec { table, ..RouteSpec::new(self.dst) }.set_via(link, self.gateway)
     }
 
-    /// Like [`Self::request`], but any other route to this destination takes precedence.
+    /// Builds the request that adds this route with a high metric, so that any other route to the
+    /// destination takes precedence.
     pub(crate) fn fallback_request(&self, link: u32) -> Request {
         self.request(link).attr(RTA_PRIORITY, FALLBACK_METRIC).create()
     }

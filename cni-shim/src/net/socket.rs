@@ -102,7 +102,7 @@ impl Socket {
         Ok(all.collect())
     }
 
-    /// Like [`Self::exchange`], but returns the first error.
+    /// Sends a netlink batch, and returns the replies to each request, or the first error.
     pub(crate) fn run(&mut self, batch: &Batch) -> Result<Vec<Replies>, KernelError> {
         self.exchange(batch)?.into_iter().collect()
     }

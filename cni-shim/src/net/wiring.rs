@@ -108,8 +108,8 @@ impl ExistingState {
         Ok(Self { pod_link: link_named(pod, ifname)?, ..found })
     }
 
-    /// Like [`Self::inspect`], but skips the container's interface. If one with that name exists,
-    /// creating the pair fails anyway.
+    /// Reads the bridge, the host-side veth and the container's IPv4 routes. Skips the container's
+    /// interface: if one with that name exists, creating the veth pair fails anyway.
     pub(crate) fn inspect_host(
         host: &mut Socket,
         pod: &mut Socket,

@@ -80,7 +80,7 @@ pub(super) struct Prepared {
 }
 
 impl Prepared {
-    /// Only opens the sockets, one on the host and one in the container.
+    /// Opens one netlink socket on the host and one in the container, without creating a veth pair.
     pub(super) fn open(sandbox: &Sandbox) -> Result<Self, CniError> {
         let host = Socket::open().map_err(|error| {
             CniError::new(code::KERNEL, format!("cannot open a netlink socket: {error}"))

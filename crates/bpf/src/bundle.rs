@@ -7,21 +7,25 @@
 use weft_netlink::codec::Writer;
 use weft_netlink::nft::expr::ifname;
 
-/// A map: `union bpf_attr` up to and including `map_name`.
+/// Attribute type for an eBPF map in a [`Bundle`]. The payload is `union bpf_attr` up to and
+/// including `map_name`.
 pub(crate) const PART_MAP: u16 = 1;
-/// A program: its name and instructions. These refer to a map by the index of its part.
+/// Attribute type for an eBPF program in a [`Bundle`]. The payload is its name and instructions,
+/// which refer to a map by its index in the bundle.
 pub(crate) const PART_PROGRAM: u16 = 2;
-/// A tcx link: the index of the program's part, the ifindex and the [`TcxHook`].
+/// Attribute type for a tcx link in a [`Bundle`]. The payload is the program's index in the bundle,
+/// the ifindex and the [`TcxHook`].
 pub(crate) const PART_LINK: u16 = 3;
-/// The BTF of all maps and programs.
+/// Attribute type for the BTF data that all eBPF maps and programs of a [`Bundle`] share.
 pub(crate) const PART_BTF: u16 = 4;
-/// The index of another part, followed by its references into the BTF: a map's key and value types,
-/// or a program's function type and line info.
+/// Attribute type for the BTF references of a map or program in a [`Bundle`]. The payload is its
+/// index, then a map's key and value types, or a program's function type and line info.
 pub(crate) const PART_BTF_REFERENCES: u16 = 5;
-/// Flag in the type of a part: if the part fails to load, loading stops there without an error.
+/// Flag in the attribute type of a [`Bundle`] entry, such as an eBPF program: if that entry fails
+/// to load, loading stops there without an error.
 pub(crate) const PART_OPTIONAL: u16 = 1 << 8;
 
-/// Maximum number of maps, programs and links in a bundle.
+/// Maximum number of eBPF maps, programs and links that are loaded together as one [`Bundle`].
 pub(crate) const MAX_DESCRIPTORS: usize = 24;
 pub(crate) const MAX_BUNDLE_BYTES: usize = 64 << 10;
 
@@ -55,7 +59,8 @@ pub(crate) enum TcxHook {
     Egress = 47,
 }
 
-/// A bundle under construction.
+/// Serializes eBPF maps, programs and links as netlink attributes, so that either the agent or the
+/// CNI plugin can load them.
 #[derive(Default)]
 pub(crate) struct Bundle {
     parts: Writer,
@@ -104,7 +109,7 @@ impl Bundle {
         self.add(kind, &[&ifname(name), program.code.as_flattened()].concat())
     }
 
-    /// Records the BTF references of the next part.
+    /// Records the BTF type IDs and line info of the map or program that is added next.
     fn add_btf_references(&mut self, types: &[u8], line_info: &[u8]) {
         let references = [&self.count.to_ne_bytes(), types, line_info].concat();
         self.btf_references.attr(PART_BTF_REFERENCES | PART_OPTIONAL, &references);

@@ -90,8 +90,9 @@ pub fn build_bundle(config: Config) -> Vec<u8> {
     bundle.finish(BTF)
 }
 
-/// Resolves the symbols that `build.rs` has numbered. `maps` has the bundle's indexes of the state,
-/// the flow table and the per-CPU records.
+/// Patches map indexes and the constants of `config` into eBPF code, replacing the placeholders
+/// from `build.rs`. `maps` has the [`Bundle`] indexes of the shared state, the flow table and the
+/// per-CPU records.
 fn relocate(code: &[[u8; 8]], maps: [u32; 3], config: Config) -> Vec<[u8; 8]> {
     /// A jump to the next instruction, which the verifier removes.
     const NOP: [u8; 8] = [0x05, 0, 0, 0, 0, 0, 0, 0];

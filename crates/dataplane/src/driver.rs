@@ -58,7 +58,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 /// foreign change can disconnect pods.
 const SYSCTL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before a change that the kernel rejected is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RECONCILE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long the nftables chains for host ports outlive the last pod with a host port. Such pods are
 /// often replaced.
 const PORT_CHAINS_GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -224,7 +224,7 @@ impl Driver {
             if let Err(error) = self.run_once() {
                 self.record_failure("data plane", &error);
                 self.publish_report(false);
-                self.schedule.reconcile_at = Instant::now() + RETRY_DELAY;
+                self.schedule.reconcile_at = Instant::now() + RECONCILE_RETRY_DELAY;
             }
         }
     }
@@ -368,7 +368,7 @@ impl Driver {
         if let Some(error) = &result {
             self.record_failure("rules not applied", error);
             self.schedule.reconcile_at =
-                self.schedule.reconcile_at.min(Instant::now() + RETRY_DELAY);
+                self.schedule.reconcile_at.min(Instant::now() + RECONCILE_RETRY_DELAY);
         }
         if !incremental || self.diagnostics.report_dirty || result.is_some() {
             self.publish_report(false);
@@ -520,7 +520,7 @@ impl Driver {
         self.diagnostics.conditions.insert("ports", conflicts);
     }
 
-    /// Brings the ruleset up to date. Returns a description of what was changed, if anything.
+    /// Brings weft's nftables table up to date. Returns a description of the change, if any.
     fn apply_rules(&mut self) -> Result<Option<&'static str>, DataplaneError> {
         let Some(intent) = self.target.intent.as_ref().filter(|intent| !intent.ranges.is_empty())
         else {

@@ -89,8 +89,8 @@ impl DataplaneHandle {
         shared.wake();
     }
 
-    /// Waits until all intents and changes submitted before this call are applied to the kernel. An
-    /// error means that the rules (isolation, host ports) were not applied.
+    /// Waits until all desired state that was submitted before this call is applied to the kernel.
+    /// An error means that the nftables rules (isolation, host ports) were not applied.
     pub async fn wait_applied(&self) -> Result<(), DataplaneError> {
         let shared = &self.owner.shared;
         let generation = lock(&shared.inbox).generation;

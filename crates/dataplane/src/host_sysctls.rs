@@ -68,8 +68,9 @@ fn is_host_sysctl(path: &str) -> bool {
     !path.split('/').any(is_weft_device)
 }
 
-/// Adds the sysctls that are observed for the first time to `known`. Returns `None` if nothing is
-/// recorded although weft has run before (`is_first_start` is false).
+/// Extends `known`, the values of the host's sysctls before weft changed them, with newly observed
+/// sysctls. Returns `None` if weft has run before without recording any, because the original
+/// values are then lost.
 fn merge_originals(
     known: Option<OriginalSysctls>,
     is_first_start: bool,

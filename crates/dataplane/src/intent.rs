@@ -32,7 +32,8 @@ pub struct Intent {
     pub defer_removals: bool,
 }
 
-/// The part of an [`Intent`] that follows from the ledger and from the addresses of other nodes.
+/// The routing part of the desired state ([`Intent`]): the pod CIDRs, which node owns which block
+/// of them, and the addresses of those nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Routes {
     /// The pod CIDRs.

@@ -422,8 +422,8 @@ impl Observed {
         self.pod_routes.retain(|_, route| !gone.contains(&route.dev));
     }
 
-    /// Like `drop_host_veths`, but for any link. The bridge and tunnel devices have more dependent
-    /// objects.
+    /// Removes a link from the cached kernel state, along with everything that the kernel deletes
+    /// with it, including FDB entries, nexthops and addresses.
     fn drop_link(&mut self, name: &str) {
         self.drop_host_veths(&BTreeSet::from([name.to_owned()]));
         self.fdb.retain(|(dev, _), _| dev != name);
@@ -506,8 +506,8 @@ impl Op {
         is_host_ifname(device).then_some(device)
     }
 
-    /// Returns true for a sysctl write that every new host-side veth needs once. It is not a repair
-    /// and does not affect the packet path.
+    /// Returns true if this operation writes a sysctl of a host-side veth. Every new veth needs
+    /// that once, so it does not indicate drift. It does not affect the packet path either.
     pub(crate) fn is_veth_sysctl(&self) -> bool {
         matches!(self, Self::SetSysctl(..)) && self.host_veth().is_some()
     }

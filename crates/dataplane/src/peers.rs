@@ -94,7 +94,8 @@ fn replace_entries<K: Ord + Clone, V: Eq + Clone>(
         && after.iter().all(|(key, value)| all.insert(key.clone(), value.clone()).is_none())
 }
 
-/// Returns the part of the observed state that concerns the objects in `before` and `after`.
+/// Returns the observed routes, nexthops, neighbor and FDB entries that the old (`before`) or new
+/// (`after`) desired state names, along with the bridge and tunnel devices.
 fn observed_subset(all: &Observed, before: &Desired, after: &Desired) -> Observed {
     let link = |name: &str| all.links.get(name).map(|link| (name.to_owned(), link.clone()));
     let ids: BTreeSet<_> = before.nexthops.keys().chain(after.nexthops.keys()).collect_tree();

@@ -92,8 +92,8 @@ pub(crate) fn plan_pods(
     out
 }
 
-/// Plans only the changes for peers. Used for the incremental update after a few peers changed.
-/// None of their blocks may be the address of a local pod.
+/// Plans only the kernel changes for reaching other nodes, as an incremental update after a few of
+/// them changed. No prefix that is routed to them may be the address of a local pod.
 pub(crate) fn plan_peers(desired: &Desired, observed: &Observed, defer_removals: bool) -> Plan {
     let mut out = Plan::default();
     if desired.links.is_empty() || !foreign_links(observed, &mut out.conditions).is_empty() {
@@ -219,8 +219,8 @@ fn plan_sysctls(
     mismatched.map(|(path, value)| Op::SetSysctl(path.clone(), value.clone())).collect()
 }
 
-/// Returns the host prefixes of the wired pods. A route to a remote block must not replace their
-/// routes.
+/// Returns the /32 and /128 prefixes of the local pods whose veth exists. A route to another node's
+/// pod addresses must not replace their routes.
 fn pod_host_nets(pods: &DesiredPods, current: &Observed) -> BTreeSet<IpNet> {
     pods.iter()
         .filter(|(name, _)| current.links.contains_key(*name))
@@ -228,9 +228,9 @@ fn pod_host_nets(pods: &DesiredPods, current: &Observed) -> BTreeSet<IpNet> {
         .collect_tree()
 }
 
-/// Deletes the unreachable routes of blocks that this node no longer owns. The new owner's address
-/// may not be known yet. Its pods are then temporarily unreachable, but clients must not be told
-/// that they are gone.
+/// Deletes the `unreachable` routes of IPAM blocks (slices of the pod CIDR) that this node no
+/// longer owns. Until the new owner's address is known, its pods cannot be reached, but clients
+/// must not be told that they are gone.
 fn remove_lost_blocks(desired: &Desired, current: &Observed, ops: &mut Vec<Op>) {
     let unreachable = current.routes.iter().filter(|(_, route)| route.to == Target::Unreachable);
     let lost = unreachable.filter(|(key, _)| !desired.routes.contains_key(key));

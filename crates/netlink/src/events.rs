@@ -60,8 +60,8 @@ impl Events {
         }
     }
 
-    /// Like [`Self::open`], for any multicast `groups`. `configure` can set a filter or a buffer
-    /// size before the first notification arrives.
+    /// Opens a netlink socket that is subscribed to the multicast `groups`. `configure` can set a
+    /// filter or a buffer size before the first notification arrives.
     pub fn subscribe(
         protocol: isize,
         groups: &[u32],

@@ -81,8 +81,8 @@ impl NetlinkSocket {
         Ok(opened)
     }
 
-    /// Like [`Self::open`], with the fewest system calls. The socket has default buffer sizes, and
-    /// is bound by its first request, so [`Self::port`] is unknown.
+    /// Opens a netlink socket with the fewest system calls. It has default buffer sizes, and is
+    /// bound by its first request, so [`Self::port`] is unknown.
     pub fn open_unbound(protocol: isize) -> std::io::Result<Self> {
         let socket = Socket::new(protocol)?;
         // Old kernels lack these options, which only makes their errors less detailed.
@@ -126,8 +126,8 @@ impl NetlinkSocket {
         self.send_queries(batch, |_, _| {})
     }
 
-    /// Like [`Self::send`], for a batch of queries. `each` gets the type and payload of every
-    /// reply.
+    /// Sends a batch of netlink queries, and returns the errors of the rejected ones. `each` gets
+    /// the type and payload of every reply.
     pub fn send_queries(
         &mut self,
         batch: &Writer,
@@ -182,7 +182,7 @@ impl NetlinkSocket {
         self.for_each(request, |_| {})
     }
 
-    /// Like [`Self::run`]. `each` gets the payload of every reply.
+    /// Sends a netlink request, and calls `each` with the payload of every reply.
     pub fn for_each(
         &mut self,
         request: &Request,
@@ -191,7 +191,7 @@ impl NetlinkSocket {
         self.exchange_one(request, &mut |_, payload| each(payload))
     }
 
-    /// Like [`Self::run`], and returns the replies that `parse` accepts.
+    /// Sends a netlink request, and returns the replies that `parse` accepts.
     pub fn query<T>(
         &mut self,
         request: &Request,

@@ -58,7 +58,8 @@ impl LookupLimiter {
         true
     }
 
-    /// Marks the lookup as completed. `found` is true if the response named a pod.
+    /// Records that the query for which pod has `address` has ended, and sets when it may be
+    /// repeated. `found` is true if the response named a pod.
     pub fn finish(&mut self, address: IpAddr, found: bool, now: Instant) {
         self.retry_at.insert(
             address,

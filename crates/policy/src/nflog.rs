@@ -184,12 +184,12 @@ pub(crate) struct DropLogLimiter {
 }
 
 impl DropLogLimiter {
-    const INITIAL_BACKOFF: Duration = Duration::from_secs(30);
-    const MAX_BACKOFF: Duration = Duration::from_secs(3600);
+    const INITIAL_LOG_BACKOFF: Duration = Duration::from_secs(30);
+    const MAX_LOG_BACKOFF: Duration = Duration::from_secs(3600);
     /// Number of log lines about denied packets that all sources together may cause in a burst.
-    /// After that, the limit is one line per `LINE_INTERVAL`.
-    const LINE_BURST: u32 = 100;
-    const LINE_INTERVAL: Duration = Duration::from_secs(10);
+    /// After that, the limit is one line per `LOG_LINE_INTERVAL`.
+    const LOG_LINE_BURST: u32 = 100;
+    const LOG_LINE_INTERVAL: Duration = Duration::from_secs(10);
     /// One source gets the global limit on log lines about denied packets divided by this, so that
     /// a port scan cannot hide other sources.
     const SOURCE_SHARE_DIVISOR: u32 = 4;
@@ -200,18 +200,18 @@ impl DropLogLimiter {
         packet.ports = packet.ports.map(|(_, to)| (0, to));
         let backoff = match self.seen.get(&packet) {
             Some((at, backoff)) if now.duration_since(*at) < *backoff => return false,
-            Some((at, backoff)) if now.duration_since(*at) < Self::MAX_BACKOFF * 2 => {
-                (*backoff * 2).min(Self::MAX_BACKOFF)
+            Some((at, backoff)) if now.duration_since(*at) < Self::MAX_LOG_BACKOFF * 2 => {
+                (*backoff * 2).min(Self::MAX_LOG_BACKOFF)
             }
-            _ => Self::INITIAL_BACKOFF,
+            _ => Self::INITIAL_LOG_BACKOFF,
         };
         let (interval, burst) = (
-            Self::LINE_INTERVAL * Self::SOURCE_SHARE_DIVISOR,
-            Self::LINE_BURST / Self::SOURCE_SHARE_DIVISOR,
+            Self::LOG_LINE_INTERVAL * Self::SOURCE_SHARE_DIVISOR,
+            Self::LOG_LINE_BURST / Self::SOURCE_SHARE_DIVISOR,
         );
         let is_limited = |source: &TokenBucket| !source.wait_time(interval, burst, now).is_zero();
         if self.sources.get(&packet.from).is_some_and(is_limited)
-            || self.budget.take(Self::LINE_INTERVAL, Self::LINE_BURST, now).is_err()
+            || self.budget.take(Self::LOG_LINE_INTERVAL, Self::LOG_LINE_BURST, now).is_err()
         {
             return false;
         }
@@ -290,10 +290,10 @@ mod tests {
         );
         let logged = (1..1000).filter(|port| limiter.should_log(at(*port), now)).count();
         assert_eq!(logged, 99);
-        assert!(!limiter.should_log(at(2000), now + DropLogLimiter::LINE_INTERVAL / 2));
-        assert!(limiter.should_log(at(2000), now + DropLogLimiter::LINE_INTERVAL));
+        assert!(!limiter.should_log(at(2000), now + DropLogLimiter::LOG_LINE_INTERVAL / 2));
+        assert!(limiter.should_log(at(2000), now + DropLogLimiter::LOG_LINE_INTERVAL));
         for n in 0..5000_u32 {
-            let later = now + DropLogLimiter::LINE_INTERVAL * (n + 2);
+            let later = now + DropLogLimiter::LOG_LINE_INTERVAL * (n + 2);
             assert!(limiter.should_log(at(3000 + u16::try_from(n).unwrap()), later));
         }
         assert!(

@@ -194,7 +194,7 @@ impl Slot {
 }
 
 impl From<Direction> for Slot {
-    /// Returns the class of connections in this direction to which all kinds of policy apply.
+    /// Returns `Ingress` or `Egress`, to which both NetworkPolicy and ClusterNetworkPolicy apply.
     fn from(direction: Direction) -> Self {
         match direction {
             Direction::Ingress => Self::Ingress,
@@ -217,7 +217,8 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// Creates the chains of an address by calling `chain_for` for each class of connections.
+    /// Assigns policy chains to a pod address by calling `chain_for` for each class of connections,
+    /// such as ingress or egress.
     pub fn new(mut chain_for: impl FnMut(Slot) -> Option<ChainId>) -> Self {
         Self {
             ingress: chain_for(Slot::Ingress),
@@ -275,7 +276,7 @@ pub struct Delta {
 }
 
 impl Delta {
-    /// Returns true if nothing changes.
+    /// Returns true if this delta leaves the policy state unchanged.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use weft_host::collections::CollectTree;
 use weft_netlink::thread::DEBOUNCE_DELAY;
 
-use super::{Driver, RETRY_DELAY};
+use super::{Driver, RECONCILE_RETRY_DELAY};
 use crate::apply::{Indexes, OpError, apply};
 use crate::lwtunnel;
 use crate::model::Op;
@@ -82,7 +82,7 @@ impl Driver {
                 tracing::warn!(count, error = %first, %hint, "the kernel rejected changes");
             }
             self.schedule.reconcile_at =
-                self.schedule.reconcile_at.min(Instant::now() + RETRY_DELAY);
+                self.schedule.reconcile_at.min(Instant::now() + RECONCILE_RETRY_DELAY);
         }
         self.diagnostics
             .conditions

@@ -14,7 +14,7 @@ use super::super::intent::{Intent, PodIntent};
 use super::super::model::Observed;
 use super::super::plan::plan_pods;
 use super::Driver;
-use super::reaping::REAP_DELAY;
+use super::reaping::VETH_DELETION_DELAY;
 use crate::error::DataplaneError;
 use crate::firewall::ruleset::pod_elements;
 use crate::firewall::spec::{ElementKey, Elements};
@@ -76,8 +76,8 @@ impl ChangedPods {
         }
     }
 
-    /// Returns true if all changed pods are new and not wired by the plugin yet, so that no plan is
-    /// needed.
+    /// Returns true if all changed pods are new and the CNI plugin has not created their veths yet,
+    /// so that there are no links or routes to reconcile.
     fn is_unwired(&self, all: &Observed) -> bool {
         self.before.is_empty()
             && self.after.iter().all(|pod| !all.links.contains_key(&pod.host_ifname))
@@ -152,7 +152,7 @@ impl Driver {
             }
         }
         if changes.iter().any(|(_, pod)| pod.is_none()) {
-            self.removal.reap_at.get_or_insert_with(|| Instant::now() + REAP_DELAY);
+            self.removal.reap_at.get_or_insert_with(|| Instant::now() + VETH_DELETION_DELAY);
         }
         result
     }

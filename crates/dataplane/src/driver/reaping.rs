@@ -15,7 +15,7 @@ use super::Driver;
 use weft_host::active_since::ActiveSince;
 
 /// How long the veths of deleted pods are collected before they are deleted together.
-pub(crate) const REAP_DELAY: Duration = Duration::from_millis(80);
+pub(crate) const VETH_DELETION_DELAY: Duration = Duration::from_millis(80);
 
 /// Tracks the ifindexes of host-side veths that were created but not configured. The plugin leaves
 /// one behind if it is killed during an ADD before the agent replies, and the container keeps
@@ -75,7 +75,7 @@ impl Driver {
 
     pub(crate) fn schedule_reap(&mut self) {
         if self.removal.reap_at.is_none() && !self.reapable_ifindexes().is_empty() {
-            self.removal.reap_at = Some(Instant::now() + REAP_DELAY);
+            self.removal.reap_at = Some(Instant::now() + VETH_DELETION_DELAY);
         }
     }
 
@@ -87,7 +87,7 @@ impl Driver {
             return;
         }
         if self.removal.running.as_ref().is_some_and(|reaping| !reaping.worker.is_finished()) {
-            self.removal.reap_at = Some(Instant::now() + REAP_DELAY);
+            self.removal.reap_at = Some(Instant::now() + VETH_DELETION_DELAY);
             return;
         }
         let indexes = self.reapable_ifindexes();

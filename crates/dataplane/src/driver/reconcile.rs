@@ -121,8 +121,8 @@ impl Driver {
         }
     }
 
-    /// Maintains the rules for adopted pods. Another CNI plugin wired them, so they send to MACs
-    /// that no local device has.
+    /// Maintains the nftables ingress chains for pods that were migrated from another CNI plugin.
+    /// These pods still send to MACs that no local device has.
     fn reconcile_adopted_pods(&mut self) {
         let links = &self.cache.observed.links;
         let mut devices = takeover::adopted_devices(links, bridge_mac(&self.config.node_name));

@@ -22,9 +22,9 @@ use weft_netlink::uapi::IPPROTO_UDP;
 use super::flows::Flows;
 use crate::firewall::fast_path::{LABEL_BYPASSED, LABEL_REVIVED, LABELS_RESET};
 
-/// TCP flags to clear in a conntrack entry whose packets bypassed conntrack. Conntrack validates a
-/// RST by the second one. They mostly stay cleared, because later packets are beyond the window that
-/// conntrack knows.
+/// TCP tracking flags to clear in a conntrack entry whose packets bypassed conntrack. With
+/// `MAXACK_SET`, conntrack would validate a RST against an outdated ACK number. The flags mostly
+/// stay cleared, because later packets are beyond the window that conntrack knows.
 const STALE_FLAGS: u8 = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
 const ALL_LABELS: u128 = LABEL_BYPASSED | LABELS_RESET | LABEL_REVIVED;
 /// The connection marks that earlier versions set on fast path connections, and the conntrack

@@ -19,7 +19,7 @@ use super::flows::Flows;
 /// One value per filter: IPv4 ingress, IPv4 egress, IPv6 ingress, IPv6 egress.
 pub(super) type Slots<T> = [Option<T>; 4];
 
-/// The kind of egress device on which a flow is learned.
+/// The kind of egress device on which an eBPF program adds flows to the fast path's flow table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Side {
     /// A pod's host-side veth.

@@ -346,7 +346,8 @@ fn add_host_port_rules(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &m
     add("postrouting", snat_to_overlay(loopback, Family::V4, overlay));
 }
 
-/// Returns the set elements for all pods, and a condition for each host port conflict.
+/// Returns the nftables set elements for all pods, and a health condition for each host port
+/// conflict.
 pub(crate) fn elements(intent: &Intent) -> (Elements, Vec<Condition>) {
     let mut out = Elements::new();
     let mut conditions = Vec::new();
@@ -378,7 +379,7 @@ fn port_conflict(intent: &Intent, loser: &AttachmentKey, held: HostPort) -> Cond
     )
 }
 
-/// Returns the set elements of one pod, with those of its host ports last.
+/// Returns one pod's nftables set elements: anti-spoofing, then hairpin, then host ports.
 pub(crate) fn pod_elements(pod: &PodIntent) -> impl Iterator<Item = (ElementKey, Vec<u8>)> + '_ {
     let with_ports = pod.addresses.iter().filter(|_| !pod.port_mappings.is_empty());
     let hairpins = with_ports.map(|address| {

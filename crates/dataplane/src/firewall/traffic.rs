@@ -20,7 +20,7 @@ use super::relay::RELAY_MARK;
 use super::spec::{AddRule, SetSpec, set};
 
 /// How long a remote VTEP address stays in an nftables set of recently used tunnels.
-pub(super) const ELEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const RECENT_VTEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of VTEP addresses in each nftables set of recently used tunnels. Any host on the
 /// underlay can send from spoofed addresses.
 pub(super) const MAX_SET_SIZE: u32 = 16_384;

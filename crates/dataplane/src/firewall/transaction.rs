@@ -42,7 +42,7 @@ pub(crate) fn replace(
         batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| {
             new_set(w, spec, id, DYNAMIC_SET_FLAGS);
             w.nest(9, |w| w.attr_be32(1, traffic::MAX_SET_SIZE));
-            w.attr(11, &(traffic::ELEMENT_TIMEOUT.as_secs() * 1000).to_be_bytes());
+            w.attr(11, &(traffic::RECENT_VTEP_TIMEOUT.as_secs() * 1000).to_be_bytes());
         });
     }
     for (name, chain) in &ruleset.table.chains {

@@ -375,8 +375,9 @@ pub fn drops_everything(rule: &[u8]) -> bool {
     drops
 }
 
-/// Returns the CIDRs that a rule mentions, or all ranges if it matches all of weft's interfaces.
-/// Unless the rule drops or rejects, it is assumed to be meant to allow them.
+/// Returns the pod CIDRs in `ranges` that another program's nftables rule is assumed to allow:
+/// those that it mentions, or all if it matches all of weft's interfaces. A rule that drops or
+/// rejects allows none.
 pub fn allowed_ranges(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
     let mut allowed = BTreeSet::new();
     for (name, data) in expressions(rule) {

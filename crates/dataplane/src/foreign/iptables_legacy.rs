@@ -72,7 +72,8 @@ pub(crate) fn read_table(family: Family, name: &str) -> Option<(ChainOffsets, Ve
     read_table_for_hook(family, name, NF_INET_FORWARD as usize)
 }
 
-/// Like [`read_table`], but returns the offsets of the built-in chain on `hook`.
+/// Reads an iptables-legacy table, if it is in use. Returns the offsets of its built-in chain on
+/// `hook`, and its entries.
 pub(crate) fn read_table_for_hook(
     family: Family,
     name: &str,

@@ -13,7 +13,7 @@ use crate::error::{DataplaneError, netlink_error};
 
 pub(crate) mod rtnl;
 
-/// Both netlink connections for links, addresses, neighbors, nexthops and routes.
+/// The data plane's two rtnetlink connections: one for raw batches, and one for typed messages.
 pub(crate) struct Kernel {
     /// Sends raw attributes, in batches.
     pub raw: NetlinkSocket,

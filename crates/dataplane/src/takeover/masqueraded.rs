@@ -32,7 +32,8 @@ pub(crate) fn unbind(netfilter: &mut NetlinkSocket, to: &[IpNet]) -> Result<u64,
     count
 }
 
-/// Returns copies of the entries of SNATed TCP and UDP connections to these addresses.
+/// Returns the conntrack entries of SNATed TCP and UDP connections to these addresses, with TCP
+/// window checks disabled so that they can be recreated.
 fn find_copies(
     netfilter: &mut NetlinkSocket,
     family: Family,

@@ -200,7 +200,8 @@ fn dump_links(kernel: &mut Kernel) -> Result<Vec<route::Link>, DataplaneError> {
 /// A description for error messages, and the netlink request.
 type Change = (String, Request);
 
-/// Holds the sockets and the known links while pods are migrated or restored.
+/// Holds the netlink sockets and the known links while pods are migrated from another CNI plugin to
+/// weft, or back.
 struct Migrator {
     kernel: Kernel,
     nft: NetlinkSocket,
@@ -367,12 +368,12 @@ impl Migrator {
         Ok(())
     }
 
-    /// Starts a change to a device's attributes. In an error, `what` precedes the device's name.
+    /// Starts an `RTM_SETLINK` request for `dev`. `what` describes the change in error messages.
     fn set_link(&self, dev: &str, what: &str) -> Change {
         (format!("{what}: {dev}"), route::link(RTM_SETLINK, self.index(dev)))
     }
 
-    /// Like [`Self::set_link`], but also brings the device up: an agent that was killed while
+    /// Starts a request that changes a device and also brings it up: an agent that was killed while
     /// renaming the device may have left it down.
     fn set_link_up(&self, dev: &str, what: &str) -> Change {
         (format!("{what}: {dev}"), route::set_link_state(self.index(dev), true))

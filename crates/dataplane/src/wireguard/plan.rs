@@ -81,8 +81,8 @@ pub struct DesiredTunnels {
     pub defer_removals: bool,
 }
 
-/// Interval at which nodes that claim the same key or address take turns. A tunnel that can work
-/// comes up within a few seconds.
+/// If several nodes claim the same WireGuard key or address, each is configured as the peer for
+/// this long in turn. A tunnel that can work comes up within a few seconds.
 const CONFLICT_ROTATION_SECS: u64 = 32;
 
 /// Usable peers by key.

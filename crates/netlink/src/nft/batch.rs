@@ -19,7 +19,8 @@ pub const fn nft_msg_type(message: u8) -> u16 {
 }
 
 impl NetlinkSocket {
-    /// Like [`Self::dump`], for an `NFT_MSG_*` number.
+    /// Dumps nftables objects with the `NFT_MSG_*` request `message`. `each` gets the type and
+    /// payload of every reply.
     pub fn dump_nft(
         &mut self,
         message: u8,
@@ -59,7 +60,8 @@ impl<'a> Batch<'a> {
         self.add_in_family(kind, flags, NFPROTO_INET, body);
     }
 
-    /// Like [`Self::add`], for a table of any family.
+    /// Adds an nftables message for the batch's table in `family`. `body` writes the attributes
+    /// after the table name.
     pub fn add_in_family(
         &mut self,
         kind: u8,

@@ -4,7 +4,8 @@ use super::expr::{REG, Rule};
 use crate::conntrack::uapi::*;
 use crate::uapi::*;
 
-/// The status bits of connections that need more than plain tracking.
+/// The conntrack status bits of entries that are offloaded, dying or templates, or that have a
+/// helper, sequence adjustment or a NAT clash.
 const SPECIAL_STATUS_BITS: u32 = IPS_SEQ_ADJUST
     | IPS_DYING
     | IPS_TEMPLATE

@@ -46,7 +46,7 @@ const GENERATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// changed. They catch changes that no event reported. Otherwise the interval is twice as long.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(300);
 /// Delay before a failed update is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RECONCILE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The policy engine's startup stage, which determines how its nftables table is updated.
 pub(super) enum Stage {
@@ -243,7 +243,8 @@ impl Driver {
         self.rules.table.in_sync = false;
         self.rules.table.errors = vec![error.to_string()];
         self.diagnostics.error = Some(error);
-        self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + RETRY_DELAY);
+        self.schedule.reconcile_at =
+            self.schedule.reconcile_at.min(Instant::now() + RECONCILE_RETRY_DELAY);
         self.report_soon();
     }
 

@@ -160,9 +160,10 @@ fn format_denial(world: &World, drop: &DeniedPacket) -> String {
 }
 
 impl<K: Ord + Copy> Counters<K> {
-    /// Adds a new reading. The number of keys is bounded, because the sums would otherwise grow
-    /// forever as the kernel replaces expired counters with new ones. Keys that the kernel no
-    /// longer has are evicted to make room, and keys that still do not fit are ignored.
+    /// Adds the increase of the kernel's drop counters since the last call to the sums. The number
+    /// of keys is bounded, because the kernel keeps replacing expired counters with new ones. Keys
+    /// that the kernel no longer has are evicted to make room, and keys that still do not fit are
+    /// ignored.
     fn read(&mut self, now: BTreeMap<K, u64>) {
         const MAX_KEYS: usize = 256;
         let new = now.keys().filter(|key| !self.sums.contains_key(*key)).count();

@@ -107,7 +107,7 @@ impl EngineHandle {
         lock(&self.shared().inbox).families = Some(Families { v4, v6 });
     }
 
-    /// Replaces the list of this node's leases that have an interface (level-triggered). The leases
+    /// Replaces the list of this node's pod interfaces and their addresses (level-triggered). Those
     /// in the first call are treated as predating this run of the agent.
     pub fn set_local_pods(&self, pods: Vec<LocalPod>) {
         self.shared().update_inbox(|inbox| {
@@ -164,10 +164,9 @@ impl EngineHandle {
         self.wait_applied().await
     }
 
-    /// Waits until the rules for the addresses of lease `id` are in the kernel. These follow from
-    /// the policies that select its pod. If the pod's labels cannot be fetched in time, it is
-    /// treated as an unknown pod. The lease must already have been passed to
-    /// [`Self::set_local_pods`].
+    /// Waits until the policy rules for the pod interface with the IPAM lease `id` are in the
+    /// kernel. If the pod's labels cannot be fetched in time, it gets the rules for unknown pods.
+    /// The interface must already have been passed to [`Self::set_local_pods`].
     pub async fn admit(&self, id: &str, deadline: Instant) -> Result<(), AdmitError> {
         let timed_out = |_| AdmitError::Timeout(id.to_owned());
         let mut applied =

@@ -11,7 +11,7 @@ const MAX_ENTRIES: usize = 256;
 /// Maximum number of recently denied flows to keep per source. It keeps a scanning pod from
 /// evicting the entries of other sources.
 const MAX_ENTRIES_PER_SOURCE: usize = 32;
-const ENTRY_TTL: Duration = Duration::from_secs(600);
+const DENIAL_TTL: Duration = Duration::from_secs(600);
 /// How long the rule that denied a flow stays cached. A later packet invalidates it, because
 /// another rule may have denied that packet.
 const RULE_CACHE_TTL: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ impl RecentDenials {
         now: Instant,
         rule_for: impl Fn(&DeniedPacket, Direction) -> String,
     ) -> Vec<Flow> {
-        self.0.retain(|entry| now.duration_since(entry.last) < ENTRY_TTL);
+        self.0.retain(|entry| now.duration_since(entry.last) < DENIAL_TTL);
         let flow = |entry: &mut Entry| {
             let Entry { drop, direction, packets, last, .. } = *entry;
             let (_, rule) = entry.rule.get_or_insert_with(|| (now, rule_for(&drop, direction)));

@@ -227,7 +227,7 @@ impl fmt::Display for Explanation {
 }
 
 impl Explanation {
-    /// Returns (pod address, peer address) for each endpoint that is a pod.
+    /// Returns (pod address, peer address) for each end of the explained connection that is a pod.
     pub fn pods(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
         let ends = [(&self.egress, &self.ingress), (&self.ingress, &self.egress)];
         let pods = ends.into_iter().filter(|(pod, _)| pod.pod.is_some());

@@ -90,7 +90,8 @@ pub struct ExplainQuery {
 }
 
 impl ExplainQuery {
-    /// Creates a query for a port number, with `pod_and_own_node` set to false.
+    /// Creates a query to explain the policy verdict for a connection to a numeric port. The
+    /// endpoints are not marked as a pod and its own node.
     pub fn new(from: Endpoint, to: Endpoint, protocol: Protocol, port: u16) -> Self {
         let port = PortSpec::Number(port);
         Self { from, to, protocol: Some(protocol), port, pod_and_own_node: false }

@@ -157,7 +157,7 @@ impl State {
     }
 }
 
-/// The content of the cache at one point in time.
+/// A copy of the cached API objects, to be written to the policy cache file.
 pub(crate) struct Snapshot {
     changes: u64,
     at_ms: u64,

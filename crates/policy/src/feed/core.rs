@@ -39,8 +39,8 @@ impl Source {
         Self::ClusterPolicies,
     ];
 
-    /// Returns the sources that must be fully listed before objects of this source take effect.
-    /// `selects_nodes` is true if any of these objects selects Nodes.
+    /// Returns the API collections that must be fully listed before the policies of this collection
+    /// take effect. `selects_nodes` is true if any of those policies selects Nodes.
     fn dependencies(self, selects_nodes: bool) -> &'static [Self] {
         match self {
             Self::Policies | Self::ClusterPolicies if selects_nodes => {
@@ -63,7 +63,8 @@ impl Source {
         }
     }
 
-    /// Returns one canonical source per kind of object: both pod sources map to `LocalPods`.
+    /// Returns the API collection that stands for this kind of object: local and remote pods both
+    /// map to `LocalPods`, and any other collection to itself.
     pub(super) fn kind(self) -> Self {
         if self == Self::OtherPods { Self::LocalPods } else { self }
     }
@@ -74,8 +75,7 @@ impl Source {
     }
 }
 
-/// The sources that are watched from the start: the policies, and the objects that describe a local
-/// pod.
+/// The API collections that are watched from the start: policies, local pods and namespaces.
 const INITIAL_SOURCES: [Source; 4] =
     [Source::LocalPods, Source::Namespaces, Source::Policies, Source::ClusterPolicies];
 
@@ -139,7 +139,8 @@ struct SourceProgress {
     last_response: Option<Instant>,
 }
 
-/// The list in which an object was last seen, and its resource version.
+/// The resource version of an API object, and the sequence number of the list request in which it
+/// was last seen.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     list: u32,
@@ -219,8 +220,9 @@ impl<B: Clone + SelectsNodes> Core<B> {
         self.initial_sync.is_some()
     }
 
-    /// Returns the ops that load the cached objects, unless the initial sync is complete. Objects
-    /// that were fetched by a single GET are newer and are not overwritten.
+    /// Returns the changes that load the on-disk cache of API objects into the policy engine, or
+    /// none if the initial sync is complete. Objects that were fetched by a single GET are newer
+    /// and are not overwritten.
     pub(super) fn apply_cache(&mut self, cached: Vec<(ObjectId, B)>) -> Vec<Op<B>> {
         let Some(sync) = &mut self.initial_sync else { return Vec::new() };
         let mut ops = Vec::with_capacity(cached.len());
@@ -244,7 +246,7 @@ impl<B: Clone + SelectsNodes> Core<B> {
         new
     }
 
-    /// Returns true if `source` is being watched.
+    /// Returns true if the API collection `source` is being watched.
     pub(super) fn is_watched(&self, source: Source) -> bool {
         self.progress.get(&source).is_some_and(|progress| progress.watched)
     }
@@ -253,14 +255,15 @@ impl<B: Clone + SelectsNodes> Core<B> {
         self.progress.get(&source).is_some_and(|progress| progress.complete)
     }
 
-    /// Returns the sources that must be fully listed before objects of `source` take effect.
+    /// Returns the API collections that must be fully listed before the policies of the collection
+    /// `source` take effect.
     fn dependencies(&self, source: Source) -> &'static [Source] {
         source.dependencies(self.node_policies.iter().any(|(of, _)| *of == source))
     }
 
-    /// Returns true if all dependencies of `source` are listed. If one policy has to wait, all
-    /// policies of the source wait: an old policy must not be removed before its replacement takes
-    /// effect.
+    /// Returns true if all API collections that the policies of `source` depend on are listed. If
+    /// one policy has to wait, all in its collection wait: an old policy must not be removed before
+    /// its replacement takes effect.
     fn is_ready(&self, source: Source) -> bool {
         self.dependencies(source).iter().all(|need| self.is_complete(*need))
     }
@@ -270,14 +273,15 @@ impl<B: Clone + SelectsNodes> Core<B> {
         self.is_fully_listed() && self.deferred.is_empty() && self.initial_sync.is_none()
     }
 
-    /// Returns true if the initial sources and the dependencies of their policies are fully listed.
+    /// Returns true if the API server has completely listed the local pods, namespaces and
+    /// policies, and the other collections that those policies depend on.
     fn is_fully_listed(&self) -> bool {
         let ready = |source: Source| !self.has_any(source) || self.is_ready(source);
         INITIAL_SOURCES.into_iter().all(|source| self.is_complete(source))
             && INITIAL_SOURCES.into_iter().all(ready)
     }
 
-    /// Returns true if `source` has any objects.
+    /// Returns true if the watched API collection `source` has any objects.
     fn has_any(&self, source: Source) -> bool {
         self.progress.get(&source).is_some_and(|progress| !progress.known.is_empty())
     }
@@ -549,7 +553,8 @@ impl<B: Clone + SelectsNodes> Core<B> {
     }
 }
 
-/// Emits the ops that replace the cached objects with the live ones.
+/// Appends the changes that switch the policy engine from the objects of the on-disk cache to those
+/// that the API server has listed.
 fn replace_cached<B>(sync: InitialSync<B>, ops: &mut Vec<Op<B>>) {
     let gone = sync.submitted.iter().filter(|id| !sync.live.contains_key(*id));
     ops.extend(gone.map(|(source, key)| Op::Remove(*source, Arc::clone(key))));

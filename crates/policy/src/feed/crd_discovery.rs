@@ -25,8 +25,8 @@ const DISCOVERY_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
 const MAX_DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `catch_up` waits for the policies of a newly installed CRD.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CRD_SYNC_TIMEOUT: Duration = Duration::from_secs(4);
+const CRD_SYNC_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn interval(agents: usize) -> Duration {
     let all = DISCOVERY_INTERVAL_PER_NODE.saturating_mul(u32::try_from(agents).unwrap_or(u32::MAX));
@@ -70,13 +70,13 @@ pub(super) async fn catch_up(api: &ObservedClient, shared: &Shared) {
         return;
     }
     shared.crd_installed.notify_one();
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let deadline = Instant::now() + CRD_SYNC_TIMEOUT;
     let is_synced = || {
         let state = shared.state();
         !state.core.is_absent(Source::ClusterPolicies) && state.core.synced()
     };
     while !is_synced() && Instant::now() < deadline {
-        sleep(CATCH_UP_POLL_INTERVAL).await;
+        sleep(CRD_SYNC_POLL_INTERVAL).await;
     }
 }
 

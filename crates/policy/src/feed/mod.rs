@@ -142,7 +142,8 @@ impl Shared {
         self.state().core.is_absent(Source::ClusterPolicies)
     }
 
-    /// Processes watch events. Returns the sources for which a watch must now be started.
+    /// Passes API watch events on to the policy engine. Returns the API collections for which a
+    /// watch must now be started.
     fn handle_messages(&self, messages: impl IntoIterator<Item = Message>) -> Vec<Source> {
         let mut state = self.state();
         let (mut ops, mut start) = (Vec::new(), Vec::new());
@@ -176,7 +177,8 @@ impl Shared {
         submit(&self.engine, ops.into_iter().map(to_change).collect());
     }
 
-    /// Returns whether to fall back to the cache now, or `None` if it will never be needed.
+    /// Returns whether to stop waiting for the API server and use the on-disk policy cache, or
+    /// `None` if the cache will never be needed.
     fn needs_cache(&self, elapsed: Duration) -> Option<bool> {
         let state = self.state();
         state
@@ -408,7 +410,8 @@ fn spawn_watch(
     }
 }
 
-/// Keeps a remote pod only if it may have an address, including one that is not in its status yet.
+/// Wraps a pod of another node for the policy engine. Returns `None` if the pod has no address and
+/// expects none, because it is unscheduled or uses the host network.
 fn scheduled_pod(pod: Pod, text: Arc<str>) -> Option<ParsedObject> {
     let may_have_address = !pod.addresses.is_empty() || pod.node.is_some() && !pod.host_network;
     may_have_address.then(|| ParsedObject::pod(pod, text))
@@ -442,7 +445,8 @@ impl<T> Versioned for Item<T> {
     }
 }
 
-/// Converts a watch update of items into an update of objects for the core.
+/// Converts a typed watch event into the form that all kinds of API object share, using `wrap`.
+/// Objects that cannot be parsed are logged and skipped.
 fn convert_update<T: DeserializeOwned + Trim>(
     source: Source,
     update: Update<Item<T>>,

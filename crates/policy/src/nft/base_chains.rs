@@ -50,7 +50,8 @@ pub(crate) struct BaseChainNeeds {
 }
 
 impl BaseChainNeeds {
-    /// Returns the base chains that are needed.
+    /// Returns those of the policy table's forward, output and input base chains that the local
+    /// pods need.
     pub(crate) fn chains(self) -> impl Iterator<Item = (String, ChainSpec)> {
         let needed = [self.restricted, self.restricted, self.to_node];
         let all = BASE_CHAINS.into_iter().zip([forward(), output(), input()]).zip(needed);

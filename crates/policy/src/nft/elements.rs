@@ -18,7 +18,7 @@ pub(crate) const MAX_COUNTED_PORTS: u32 = 256;
 const PORT_COUNTER_TIMEOUT_MS: u32 = 86_400_000;
 /// Maximum number of sources of denied packets that have their own log rate limit.
 const MAX_LOG_SOURCES: u32 = 1024;
-/// How long a source keeps its rate limiter after its last packet.
+/// How long a source address keeps its log rate limiter after its last denied packet.
 const LOG_SOURCE_TIMEOUT_MS: u32 = 10_000;
 
 /// Returns `base` with the suffix `4` or `6`.
@@ -196,7 +196,8 @@ fn range_keys(first: Vec<u8>, after: Option<Vec<u8>>) -> impl Iterator<Item = Ke
     std::iter::once(key(first)).chain(end)
 }
 
-/// Returns the family and keys of a policy element: one key, or up to two for a range.
+/// Encodes an element of a policy set as nftables keys: one key, or up to two for an address range.
+/// Also returns its IP family.
 pub(crate) fn keys(element: &Element) -> (Family, Vec<Key>) {
     match element {
         Element::Address(ip) => (Family::of(*ip), vec![address_key(*ip)]),

@@ -58,7 +58,7 @@ const LOG_SNAPLEN: u32 = 128;
 
 /// Start of every NFLOG prefix. It is followed by [`direction_name`] or [`STRAY`].
 pub(crate) const LOG_PREFIX: &str = "weft-policy ";
-/// Label for TCP packets that belong to no known connection.
+/// End of the NFLOG prefix for dropped TCP packets that belong to no known connection.
 pub(crate) const STRAY: &str = "stray";
 
 /// Number of port ranges from which a set replaces one rule per range.
@@ -108,7 +108,8 @@ fn log_limit_set_name(family: Family, out: bool) -> String {
     name(if out { "logged-out" } else { "logged" }, family)
 }
 
-/// Returns the set elements that every address that policy restricts has, whatever its chains.
+/// Returns the nftables set elements that every pod address under policy needs: one that detects
+/// hairpin connections, and a drop counter per direction.
 pub(crate) fn membership(ip: IpAddr) -> [(String, Key); 3] {
     let family = Family::of(ip);
     [

@@ -31,7 +31,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// Returns true if the elements are interval boundaries.
+    /// Returns true for an nftables interval set, whose elements are the boundaries of ranges.
     pub(crate) fn is_interval(self) -> bool {
         self.flags & NFT_SET_INTERVAL != 0
     }

@@ -28,7 +28,8 @@ pub(crate) struct RetainedRules {
 }
 
 impl RetainedRules {
-    /// Reads the verdict maps of the existing table.
+    /// Extracts each pod address's chains from the policy table that the agent's previous run left
+    /// in the kernel.
     pub(crate) fn from_observed(observed: &Observed) -> Self {
         let mut out = Self { table_missing: !observed.live, ..Self::default() };
         for family in Family::ALL {
@@ -51,7 +52,8 @@ impl RetainedRules {
         }
     }
 
-    /// Discards the retained rules of an address that was released or assigned to another pod.
+    /// Discards the policy rules that the agent's previous run left for an address, because it was
+    /// released or assigned to another pod.
     pub(crate) fn mark_reassigned(&mut self, ip: IpAddr) {
         for slot in Slot::ALL {
             self.verdicts.remove(&(ip, slot));
@@ -65,8 +67,8 @@ impl RetainedRules {
         !self.table_missing && !self.reassigned.contains(&ip)
     }
 
-    /// Discards the retained rules of the addresses that are not in `local`, and returns those
-    /// addresses.
+    /// Discards the policy rules that the agent's previous run left for addresses that are not in
+    /// `local`, and returns those addresses.
     pub(crate) fn prune(&mut self, local: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let gone: BTreeSet<IpAddr> =
             self.verdicts.keys().map(|(ip, _)| *ip).filter(|ip| !local.contains(ip)).collect_tree();
@@ -78,7 +80,7 @@ impl RetainedRules {
         Slot::ALL.iter().any(|slot| self.verdicts.contains_key(&(ip, *slot)))
     }
 
-    /// Returns all addresses that have a chain.
+    /// Returns the pod addresses that have a policy chain in the retained verdict maps.
     #[cfg(test)]
     pub(crate) fn addresses(&self) -> BTreeSet<IpAddr> {
         self.verdicts.keys().map(|(ip, _)| *ip).collect()
@@ -127,7 +129,8 @@ impl RetainedRules {
         out
     }
 
-    /// Adds the retained verdicts to `out`.
+    /// Adds the verdict map entries that are kept from the agent's previous run to `out`. An entry
+    /// whose chain is missing jumps to a deny chain instead.
     fn insert_verdicts(&self, out: &mut Desired, chain_exists: impl Fn(&str) -> bool) {
         for ((ip, slot), chain) in &self.verdicts {
             let chain = if chain_exists(chain) {
@@ -165,7 +168,8 @@ impl RetainedRules {
         diff(&self.desired_with_cache(cached, &Observed::default()), &known)
     }
 
-    /// Returns true if `key` is a set element for a reassigned address.
+    /// Returns true if the nftables set element `key` is for an address that was released or given
+    /// to another pod since the agent's previous run.
     fn is_reassigned(&self, set: &Set, key: &Key) -> bool {
         !set.shape.is_interval() && key_address(key).is_some_and(|ip| self.reassigned.contains(&ip))
     }

@@ -34,7 +34,7 @@ impl Tracker {
         }
     }
 
-    /// Applies a delta and returns the corresponding nftables edit.
+    /// Records a change of the compiled policy, and returns the nftables edit that installs it.
     pub(crate) fn edit(&mut self, delta: &Delta, families: Families) -> Edit {
         let mut edit = Edit::default();
         let needs = self.base_chain_needs(families);

@@ -44,7 +44,7 @@ pub enum Peer {
     Nodes(Selector),
 }
 
-/// The namespaces in which a peer selects pods.
+/// The namespaces in which a `from` or `to` entry of a policy rule selects pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Namespaces {
     /// The policy's own namespace.

@@ -113,8 +113,8 @@ impl Pod {
     }
 }
 
-/// A pod interface on this node, according to its lease. The lease is authoritative for these
-/// addresses, whatever the API server reports.
+/// A pod interface on this node, according to its IPAM lease (address allocation). The lease is
+/// authoritative for these addresses, whatever the API server reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalPod {
     /// The lease ID. An update with the same ID replaces this entry.

@@ -57,7 +57,8 @@ pub(crate) struct ClusterState {
     pub(super) reported: HashMap<PodRef, NodeReportedAddresses>,
 }
 
-/// What must be recomputed after a batch of changes.
+/// The addresses and nodes whose policy chains or sets must be recomputed after a batch of cluster
+/// changes.
 #[derive(Debug, Default)]
 pub(super) struct Touched {
     /// Addresses whose owner or set memberships may have changed.
@@ -389,7 +390,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns the addresses that the stored Pod object claims.
+    /// Returns the IP addresses in the stored Pod object, or none if that pod cannot own an address
+    /// in the pod network.
     fn claims(&self, key: &PodRef) -> Vec<IpAddr> {
         self.pod(key)
             .filter(|pod| can_own_address(pod))
@@ -403,7 +405,8 @@ impl ClusterState {
             .collect()
     }
 
-    /// Returns the addresses from the pod's leases and status that the pod owns.
+    /// Returns the pod's IP addresses from local IPAM leases and from its status, except those that
+    /// another pod owns now.
     pub(crate) fn addresses_of(&self, pod: &Pod) -> Vec<IpAddr> {
         let mut all = self.leased_to(&pod.key);
         all.extend(pod.addresses.iter().copied());
@@ -423,7 +426,7 @@ impl ClusterState {
         self.namespaces.get(name)?.labels.as_ref()
     }
 
-    /// Returns the lease that is authoritative for an address.
+    /// Returns the local pod interface to which this node's IPAM has leased `address`.
     pub(crate) fn lease_at(&self, address: IpAddr) -> Option<&LocalPod> {
         self.locals.get(self.addresses.get(&address)?.leases.last()?)
     }
@@ -436,14 +439,15 @@ impl ClusterState {
         }
     }
 
-    /// Returns the pod of a lease and the labels of its namespace.
+    /// Returns the Pod object of a local pod interface, and the labels of its namespace.
     pub(crate) fn resolve_lease(&self, lease: &LocalPod) -> Result<(&Pod, &Labels), Missing> {
         let pod = self.leased_pod(lease)?;
         let labels = self.namespace_labels(&pod.key.namespace).ok_or(Missing::Namespace)?;
         Ok((pod, labels))
     }
 
-    /// Recomputes the owner of an address.
+    /// Recomputes which pod owns an IP address. This node's IPAM lease decides if there is one.
+    /// Otherwise the newest pod that lists the address wins, and terminating pods rank last.
     pub(super) fn update_owner(&mut self, address: IpAddr) {
         let Some(holder) = self.addresses.get(&address) else { return };
         let owner = match self.lease_at(address) {
@@ -461,7 +465,7 @@ impl ClusterState {
         self.address_mut(address).owner = owner;
     }
 
-    /// Removes the state of an address that nothing refers to anymore.
+    /// Stops tracking an IP address if no pod, IPAM lease or policy set refers to it anymore.
     pub(super) fn remove_address_if_unused(&mut self, address: IpAddr) {
         if self.addresses.get(&address).is_some_and(|holder| {
             holder.claims.is_empty() && holder.leases.is_empty() && holder.sets.is_empty()

@@ -50,13 +50,13 @@ pub(crate) fn network_rules(
     }
 }
 
-/// Returns a chain that denies everything, for an unknown pod.
+/// Returns a policy chain that denies everything, for a pod whose labels are not known yet.
 pub(super) fn deny_all(direction: Direction) -> Chain {
     Chain { direction, admin: Vec::new(), main: Vec::new(), default_action: Action::Deny }
 }
 
-/// Returns the chain and the sets that it refers to. The chain is `None` if it could never deny
-/// anything.
+/// Compiles the policies that select a pod into a rule chain for one direction, plus the sets that
+/// it refers to. The chain is `None` if it could never deny anything.
 pub(super) fn chain(
     selected: &SelectedPolicies<'_>,
     direction: Direction,

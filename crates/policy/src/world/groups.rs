@@ -61,7 +61,8 @@ impl SetDef {
         }
     }
 
-    /// Returns the elements that one address of a matching pod contributes.
+    /// Returns the elements that a selected pod adds to this policy set: `address` itself or, in a
+    /// named-port set, `address` with each port of that name.
     pub(super) fn elements(&self, pod: &Pod, address: IpAddr) -> Vec<Element> {
         match self {
             Self::Pods(_) => vec![Element::Address(address)],
@@ -75,7 +76,7 @@ impl SetDef {
         }
     }
 
-    /// Returns the groups whose pods are in the set.
+    /// Returns the pod selectors, each with its namespaces, that define this policy set.
     pub(super) fn groups(&self) -> Vec<PodGroup> {
         match self {
             Self::Pods(groups) | Self::Ports(Some(groups), ..) => groups.clone(),
@@ -87,7 +88,7 @@ impl SetDef {
         }
     }
 
-    /// Returns true if any pod may be in the set.
+    /// Returns true if this set resolves a named port on all pods, without any selector.
     pub(super) fn covers_all_pods(&self) -> bool {
         matches!(self, Self::Ports(None, ..))
     }
@@ -104,7 +105,8 @@ enum RequiredLabel {
 /// A namespace (`None`: any) and a required label.
 type IndexKey = (Option<Text>, RequiredLabel);
 
-/// Finds the sets of a pod without checking sets that require other labels.
+/// An index from namespaces and labels to policy sets. It finds the sets that contain a pod without
+/// evaluating every selector.
 #[derive(Debug, Default)]
 pub(super) struct SetIndex {
     entries: HashMap<IndexKey, Vec<(u32, Option<PodGroup>)>>,
@@ -165,7 +167,8 @@ impl SetIndex {
         }
     }
 
-    /// Returns the numbers of the sets whose groups the pod matches, sorted and deduplicated.
+    /// Returns the indexes of the policy sets whose selectors match the pod, sorted and
+    /// deduplicated.
     pub(super) fn sets_of(&self, pod: &Pod, namespace_labels: Option<&Labels>) -> Vec<u32> {
         let mut found = Vec::new();
         let mut visit = |label: RequiredLabel| {

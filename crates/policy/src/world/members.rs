@@ -57,7 +57,8 @@ impl CompiledState {
         }
     }
 
-    /// Recomputes the sets of node addresses, except for the new ones in `except`.
+    /// Recomputes the address sets of the policies' node selectors, and records the changes in
+    /// `delta`. Skips the newly created sets in `except`.
     pub(super) fn update_node_sets(
         &mut self,
         known: &ClusterState,
@@ -75,8 +76,9 @@ impl CompiledState {
         }
     }
 
-    /// Updates the sets that extend a policy's CIDRs to the overlay addresses of the nodes in them,
-    /// for the overlay addresses that changed, except for the new sets in `except`.
+    /// Updates the sets through which a policy CIDR that covers a node also matches that node's
+    /// overlay address (its address in the pod CIDR). Only checks the `touched` addresses, and
+    /// skips the newly created sets in `except`.
     pub(super) fn update_overlay_sets(
         &mut self,
         known: &ClusterState,
@@ -99,7 +101,7 @@ impl CompiledState {
         }
     }
 
-    /// Computes the elements of new sets.
+    /// Computes the elements of the policy sets that were just created, whose indexes are in `new`.
     pub(super) fn fill_new_sets(
         &mut self,
         known: &mut ClusterState,
@@ -198,7 +200,8 @@ fn node_elements(known: &ClusterState, selector: &Selector) -> BTreeSet<Element>
         .collect_tree()
 }
 
-/// Returns true if `ranges` contain another address of this node, but not its overlay address.
+/// Returns true if `ranges` contain an underlay address of the node whose address in the pod CIDR
+/// is `overlay`, but not `overlay` itself.
 fn matches_via_underlay(
     known: &ClusterState,
     overlay: IpAddr,
@@ -211,7 +214,8 @@ fn matches_via_underlay(
     !within(overlay) && known.underlay_addresses(overlay).any(within)
 }
 
-/// Returns (set, address) for every pod that belongs to a set in `index`.
+/// Finds the members of the policy sets in `index` by looking up every pod there. Returns pairs of
+/// set index and pod address.
 fn members_by_pod(known: &ClusterState, index: &SetIndex) -> Vec<(u32, IpAddr)> {
     let mut found = Vec::new();
     for (name, namespace) in &known.namespaces {
@@ -229,7 +233,8 @@ fn members_by_pod(known: &ClusterState, index: &SetIndex) -> Vec<(u32, IpAddr)> 
     found
 }
 
-/// Returns (set, address) for every pod in one of a few groups.
+/// Finds the members of policy sets by scanning the pods once per selector in `groups`, which suits
+/// few selectors. Returns pairs of set index and pod address.
 fn members_by_group(known: &ClusterState, groups: &[(u32, PodGroup)]) -> Vec<(u32, IpAddr)> {
     let mut found = Vec::new();
     for (number, group) in groups {

@@ -26,7 +26,8 @@ enum PeerKey {
     Ranges(AddressSpans),
 }
 
-/// The ports that the merged rules match for one peer ([`PeerKey`]).
+/// The union of the destination ports that consecutive policy rules match for one peer, such as a
+/// pod selector or a list of CIDRs.
 #[derive(Debug, Clone, Default)]
 struct PortSet {
     all: bool,
@@ -173,7 +174,8 @@ impl<'a> RuleMerger<'a> {
     }
 }
 
-/// Converts peers that have the same ports into the fewest [`Peers`].
+/// Merges the selectors and CIDRs of policy rules with the same ports into the fewest address
+/// matches ([`Peers`]), and adds the sets that they need to `sets`.
 fn merge_peers(peer_keys: Vec<PeerKey>, direction: Direction, sets: &mut SetDefs) -> Vec<Peers> {
     let mut out = Vec::new();
     let mut groups = Vec::new();

@@ -33,7 +33,7 @@ pub use crate::world::cluster_state::reported_addresses::PodAddressReport;
 use cluster_state::{ClusterState, Touched};
 use update::CompiledState;
 
-/// Settings of a [`World`].
+/// The settings that affect how network policies are compiled and reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
     /// How to treat pods that are not known yet.
@@ -90,7 +90,7 @@ pub enum Change {
     AllLocal(Vec<LocalPod>),
 }
 
-/// Why a local pod counts as unknown.
+/// The API object that is missing to determine which policies select a local pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Missing {
     /// There is no Pod object with this name.
@@ -139,8 +139,8 @@ impl World {
         &self.compiled.state
     }
 
-    /// Returns true if the labels of this lease's pod and of its namespace are known, so that its
-    /// chains reflect its policies. Returns false if there is no such lease.
+    /// Returns true if the labels of the pod with the IPAM lease `id` and of its namespace are
+    /// known, so that its rules reflect its policies. Returns false if there is no such lease.
     pub fn is_known(&self, id: &str) -> bool {
         let Some(lease) = self.known.locals.get(id) else { return false };
         self.known.resolve_lease(lease).is_ok()
@@ -164,8 +164,8 @@ impl World {
         self.known.overlay.get(&overlay)?.first().copied()
     }
 
-    /// Returns the status of each local pod interface, ordered by lease ID, without the fields that
-    /// come from the kernel. Leases without a pod are omitted.
+    /// Returns the policy status of each local pod interface, ordered by IPAM lease ID, without the
+    /// fields that come from the kernel. Containers outside Kubernetes are omitted.
     pub fn local_pod_statuses(&self) -> Vec<PolicyPod> {
         let status = |lease: &LocalPod| {
             let pod = lease.pod.clone()?;

@@ -12,7 +12,7 @@ use crate::objects::{NamedPort, Pod, Text};
 use crate::state::{Chain, ChainId, Delta, Direction, Element, PolicyState, SetId, Subject};
 use weft_proto::settings::UnknownPods;
 
-/// The compiled state, with reference counts for its chains and sets.
+/// This node's compiled network policy, with reference counts for its chains and sets.
 #[derive(Debug, Default)]
 pub(super) struct CompiledState {
     pub(super) state: PolicyState,
@@ -26,7 +26,7 @@ struct ChainUse {
     sets: Vec<u32>,
 }
 
-/// The sets in use, indexed by number.
+/// The address and named-port sets that compiled policy rules refer to, each with a numeric index.
 #[derive(Debug, Default)]
 pub(super) struct Sets {
     list: Vec<Option<SetUse>>,
@@ -138,8 +138,8 @@ impl CompiledState {
         delta
     }
 
-    /// Assigns chains to local addresses, and drops unused chains and sets. Returns the numbers of
-    /// the new sets, which are still empty.
+    /// Recompiles the policy chains of these local pod addresses, and drops unused chains and sets.
+    /// Returns the indexes of the new sets, which are still empty.
     fn update_subjects(
         &mut self,
         known: &mut ClusterState,
@@ -252,7 +252,7 @@ fn chains_of(subject: &Subject) -> impl Iterator<Item = &ChainId> {
     subject.chains().map(|(_, chain)| chain)
 }
 
-/// Returns the chains of an address, or `None` if it is not restricted.
+/// Compiles the policy chains of a local pod address. Returns `None` if no policy restricts it.
 fn compile_subject(
     known: &ClusterState,
     unknown: UnknownPods,

@@ -134,7 +134,8 @@ impl Driver {
         });
     }
 
-    /// Applies changes incrementally, normally without reading the table from the kernel.
+    /// Applies cluster changes to the nftables policy table incrementally, normally without reading
+    /// the table from the kernel.
     fn apply_changes(
         &mut self,
         mut changes: Vec<Change>,
@@ -189,7 +190,8 @@ impl Driver {
         result
     }
 
-    /// Records the local leases. Returns the addresses that pods have released.
+    /// Replaces the list of this node's pod interfaces. Returns the addresses that pods have
+    /// released.
     fn update_local_pods(&mut self, pods: &[LocalPod]) -> BTreeSet<IpAddr> {
         let new: BTreeMap<Text, LocalPod> =
             pods.iter().map(|pod| (pod.id.clone(), pod.clone())).collect_tree();

@@ -39,8 +39,9 @@ impl NodeReportedAddresses {
 }
 
 impl ClusterState {
-    /// Applies a node's report. It is accepted only for a pod that the API server has scheduled on
-    /// that node, because only the API server provides the pod's labels.
+    /// Records a node's report of which pod has an IP address. It is accepted only for a pod that
+    /// the API server has scheduled on that node, because only the API server provides the pod's
+    /// labels.
     pub(in crate::world) fn apply_report(
         &mut self,
         report: PodAddressReport,
