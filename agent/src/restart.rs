@@ -29,7 +29,7 @@ const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks of `KUBECONFIG`.
 const KUBECONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the API server must be unreachable before `KUBECONFIG` is reread.
-const API_OUTAGE_THRESHOLD: Duration = Duration::from_secs(60);
+const API_OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Number of bytes that must be writable in `STATE_DIR` before the store is reopened. A small
 /// amount of free space would be used up immediately.
 const MIN_WRITABLE_BYTES: usize = 512 * 1024;
@@ -69,7 +69,8 @@ impl RestartWatcher {
         let Some(kube) = &self.kube else { return std::future::pending().await };
         loop {
             tokio::time::sleep(KUBECONFIG_CHECK_INTERVAL).await;
-            let is_down = kube.outage_duration().is_some_and(|time| time >= API_OUTAGE_THRESHOLD);
+            let is_down =
+                kube.outage_duration().is_some_and(|time| time >= API_OUTAGE_GRACE_PERIOD);
             if !is_down && kube.authentication_error().is_none() {
                 continue;
             }

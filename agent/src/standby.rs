@@ -34,7 +34,8 @@ use crate::components::{
 use crate::listeners::Listeners;
 use crate::starting_backend::{StartingBackend, StartingServer};
 
-/// Interval between checks of the old network.
+/// Interval at which an agent in standby checks whether the previous CNI plugin still blocks its
+/// startup.
 const OLD_NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between searches for peers while this node has none.
 const PEER_DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);

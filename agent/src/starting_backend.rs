@@ -26,7 +26,7 @@ use weft_host::lock;
 use weft_host::machine::spawn;
 use weft_ipam::Ledger;
 use weft_kube::Kube;
-use weft_kube::event_queue::EVENT_DEBOUNCE;
+use weft_kube::event_queue::EVENT_DEBOUNCE_DELAY;
 use weft_kube::events::Emitter;
 use weft_mesh::MeshHandle;
 use weft_overlay::cluster_status::cluster_status;
@@ -88,7 +88,7 @@ impl StartingServer {
         let server_task = spawn(weft_api::serve(port, socket, shared, options, closed));
         let events_task = backend.kube.clone().map(|kube| {
             let shared = Arc::clone(&backend);
-            let conditions = move || (shared.conditions(), EVENT_DEBOUNCE);
+            let conditions = move || (shared.conditions(), EVENT_DEBOUNCE_DELAY);
             spawn(publish_events::publish(Emitter::new(kube), conditions))
         });
         Ok(Self { backend, close, server_task, events_task })

@@ -30,7 +30,7 @@ pub struct NodeReply {
     pub answer: Result<Value, StepError>,
 }
 
-/// The reason why a node did not execute a step.
+/// The reason why a node did not execute its part of a diagnostic command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum StepError {
@@ -61,7 +61,7 @@ pub struct Selection {
     pub limit: usize,
 }
 
-/// The nodes to query.
+/// The nodes whose flows are listed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
     /// This node.

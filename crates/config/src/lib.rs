@@ -224,7 +224,8 @@ impl Kubernetes {
     /// Returns the address of the API server's Service as passed by the kubelet, even if the agent
     /// is configured to use another address.
     pub fn service_address(&self) -> Option<SocketAddr> {
-        /// Any other port means that the server was configured manually.
+        /// Port of the API server's Service. Any other port in `KUBERNETES_SERVICE_PORT` means that
+        /// the server's address was configured manually.
         const SERVICE_PORT: u16 = 443;
         let host = self.service_host.as_deref().filter(|_| self.service_port == SERVICE_PORT)?;
         Some(SocketAddr::new(host.parse().ok()?, SERVICE_PORT))

@@ -3,8 +3,8 @@
 /// Spellings of "off" in YAML, env files and other programs.
 const FALSE_WORDS: [&str; 8] = ["0", "false", "no", "off", "none", "n", "disable", "disabled"];
 const TRUE_WORDS: [&str; 7] = ["1", "true", "yes", "on", "y", "enable", "enabled"];
-/// The keywords that a setting's value "off" can map to, in order of preference. They mean
-/// disabled, no path, or autodetect.
+/// The keywords that a word such as "no" or "false" can stand for. The first one that the setting
+/// accepts is used. They mean disabled, no path, or autodetect.
 const OFF_KEYWORDS: [&str; 4] = ["0", "off", "", "auto"];
 
 /// Pairs of quotes, including typographic ones.

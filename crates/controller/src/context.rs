@@ -49,7 +49,8 @@ impl KubeContext {
         lock(&self.departures)
     }
 
-    /// Returns the members that are leaving, as far as this node knows.
+    /// Returns the members that await eviction because their Nodes were deleted, or `None` if the
+    /// Node list has not been reliable for long enough.
     pub(crate) fn leaving(&self) -> Option<BTreeSet<NodeId>> {
         self.departures().leaving(Instant::now())
     }
@@ -104,8 +105,8 @@ impl BootstrapClaim {
     }
 }
 
-/// Returns one of `node_ips` that is on this machine (`here`), unless one is already `used`. See
-/// [`KubeContext::regained_address`].
+/// Returns one of the Node's addresses (`node_ips`) that is configured on this machine (`here`),
+/// unless one of them is already an underlay address of the agent (`used`).
 fn regained_address(node_ips: &[IpAddr], used: &[IpAddr], here: &[IpAddr]) -> Option<IpAddr> {
     let is_used = node_ips.iter().any(|ip| used.contains(ip));
     node_ips.iter().copied().find(|ip| !is_used && here.contains(ip))

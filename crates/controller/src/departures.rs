@@ -29,7 +29,8 @@ const EVICTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 struct RejectedEvictions(BTreeMap<NodeId, (Instant, Condition)>);
 
 impl RejectedEvictions {
-    /// Returns the members in `gone` to evict next.
+    /// Returns the next members to evict among those whose Nodes were deleted (`gone`). Skips
+    /// members whose eviction was rejected within [`EVICTION_RETRY_DELAY`].
     fn due(&mut self, gone: &[NodeId], now: Instant) -> Vec<NodeId> {
         self.0.retain(|node, _| gone.contains(node));
         let in_cooldown = |node: &NodeId| {

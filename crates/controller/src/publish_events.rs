@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_kube::event_queue::{EVENT_DEBOUNCE, EventQueue};
+use weft_kube::event_queue::{EVENT_DEBOUNCE_DELAY, EventQueue};
 use weft_kube::events::Emitter;
 use weft_kube::timing;
 use weft_proto::api::reason::Property;
@@ -33,7 +33,7 @@ impl Controller {
             leave_to_leader(&mut conditions);
         }
         let members = self.consensus.ledger().members().count();
-        (conditions, EVENT_DEBOUNCE + timing::write_delay(members, random))
+        (conditions, EVENT_DEBOUNCE_DELAY + timing::write_delay(members, random))
     }
 }
 
@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn large_clusters_are_polled_less_often() {
-        let after = |members| poll_interval(EVENT_DEBOUNCE + timing::write_delay(members, 0.5));
+        let after =
+            |members| poll_interval(EVENT_DEBOUNCE_DELAY + timing::write_delay(members, 0.5));
         assert_eq!((after(3), after(100)), (MIN_POLL_INTERVAL, MIN_POLL_INTERVAL));
         assert!(after(5000) > 10 * MIN_POLL_INTERVAL);
     }

@@ -26,7 +26,7 @@ use crate::context::KubeContext;
 use crate::handles::Controller;
 
 /// Interval between checks of the consensus status.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between reads of the cluster record while there is no quorum, or while an unresponsive
 /// member may believe that there is none.
 const FAST_QUERY_INTERVAL: Duration = Duration::from_secs(3);
@@ -74,7 +74,7 @@ pub(crate) async fn run(controller: &Arc<Controller>, ctx: &KubeContext) {
     }
     let mut state = State::default();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
         if ctx.is_unconfirmed() || !controller.consensus.has_joined() {
             controller.consensus.set_quorum_hint(None);
             state = State::default();
@@ -107,8 +107,9 @@ pub(crate) async fn run(controller: &Arc<Controller>, ctx: &KubeContext) {
     }
 }
 
-/// Returns the hint for these unresponsive voters. `rejected` is true if peers reject this node;
-/// those peers may be the voters.
+/// Returns advice for the operator on restoring the Raft quorum while these voters are
+/// unresponsive. Returns `None` if peers reject this node (`rejected`), because those peers may be
+/// the voters.
 fn quorum_hint(unresponsive: &[String], rejected: bool) -> Option<String> {
     if unresponsive.is_empty() || rejected {
         return None;

@@ -83,7 +83,8 @@ pub(crate) async fn relay(
     Ok(by_name.into_values().collect())
 }
 
-/// Executes a step on this node. The error is a message for the operator.
+/// Executes one request of a diagnostic command on this node. The error is a message for the
+/// operator.
 async fn execute(
     diagnostics: &Diagnostics,
     request: Request,
@@ -110,7 +111,8 @@ async fn execute(
     }
 }
 
-/// Resolves a destination. The future is boxed, because this step may relay another one.
+/// Finds out whether a connection's destination is a Service or a host port. The future is boxed
+/// because it is recursive: the lookup may relay a diagnostic request of its own.
 pub(crate) fn resolve(diagnostics: &Diagnostics, query: Query) -> BoxFuture<'_, Destination> {
     Box::pin(async move {
         let host_port_on = |node| query_host_port(diagnostics, node, &query);

@@ -25,7 +25,7 @@ use crate::Diagnostics;
 /// Maximum number of concurrent captures and traces on a node.
 const MAX_TAPS: usize = 4;
 /// Maximum interval between checks of whether a tap (a packet capture or trace) is still needed.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const TAP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The netfilter hook at which a rule sees packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +102,7 @@ pub(crate) fn listen<T>(
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 poll(
                     &mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)],
-                    Instant::now() + POLL_INTERVAL,
+                    Instant::now() + TAP_POLL_INTERVAL,
                 )?;
             }
             // The receive buffer overflowed and some messages were lost.

@@ -16,7 +16,7 @@ use weft_proto::api::{Condition, Health, Reason};
 use crate::Conditions;
 
 /// Interval between `statvfs` checks, which write nothing.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between test writes while there seems to be enough space. Only a write reveals quotas
 /// and missing permissions.
 const WRITE_TEST_INTERVAL: Duration = Duration::from_secs(600);
@@ -156,7 +156,7 @@ pub async fn watch(state_dir: PathBuf, conditions: Arc<Conditions>) {
         });
         state = checked.await.unwrap_or_default();
         conditions.set(Reason::StateDirUnwritable, state.condition());
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
         let start = Instant::now();
         let tested =
             |failure: Option<(String, String)>| StateDirCheck { last_test: Some(start), failure };
-        let soon = start + CHECK_INTERVAL;
+        let soon = start + SPACE_CHECK_INTERVAL;
         assert!(StateDirCheck::default().is_due(Some(ENOUGH_SPACE), soon));
         assert!(!tested(None).is_due(Some(ENOUGH_SPACE), soon));
         assert!(

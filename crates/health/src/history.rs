@@ -123,7 +123,8 @@ impl History {
         same.or(only).map(|(at, _)| *at)
     }
 
-    /// Marks an entry as active, creating it if `known` is `None`. Returns its start time.
+    /// Marks the history entry at index `known` as an active health condition, or creates an entry
+    /// if `known` is `None`. Returns when the condition started.
     fn mark_active(
         &mut self,
         known: Option<usize>,

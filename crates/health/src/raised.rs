@@ -23,8 +23,8 @@ impl Conditions {
         self.set_for("", checked, condition);
     }
 
-    /// Like [`Self::set`], for a reason that several tasks check. Each task passes its
-    /// own `source`.
+    /// Raises a health condition, or clears it if `condition` is `None`, for a reason that several
+    /// tasks check. Each task passes its own `source`, so that it cannot clear another's condition.
     pub fn set_for(&self, source: &'static str, checked: Reason, condition: Option<Condition>) {
         let mut all = lock(&self.raised);
         let topic = if source.is_empty() { checked.as_str() } else { source };

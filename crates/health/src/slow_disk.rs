@@ -15,9 +15,9 @@ use weft_proto::api::{Condition, Health, Reason};
 
 use crate::Conditions;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const LATENCY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A write that takes this long delays other nodes.
-const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(500);
+const SLOW_WRITE_LATENCY: Duration = Duration::from_millis(500);
 /// Number of fsyncs for each ledger change.
 const FSYNCS_PER_CHANGE: u32 = 2;
 
@@ -25,7 +25,7 @@ const FSYNCS_PER_CHANGE: u32 = 2;
 pub async fn watch(state_dir: PathBuf, consensus: ConsensusHandle, conditions: Arc<Conditions>) {
     let mut slow = false;
     loop {
-        aligned_timer::wait(CHECK_INTERVAL).await;
+        aligned_timer::wait(LATENCY_CHECK_INTERVAL).await;
         let mut latency = consensus.write_time();
         // The store may write nothing for hours, so a test write is needed to see whether the disk
         // has recovered.
@@ -35,7 +35,7 @@ pub async fn watch(state_dir: PathBuf, consensus: ConsensusHandle, conditions: A
             latency =
                 measured.ok().and_then(Result::ok).map_or(latency, |took| took * FSYNCS_PER_CHANGE);
         }
-        slow = latency >= SLOW_WRITE_THRESHOLD;
+        slow = latency >= SLOW_WRITE_LATENCY;
         let found = slow.then(|| {
             let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
             slow_disk_condition(latency, &state_dir, find_device(&mounts, &state_dir))
@@ -105,9 +105,7 @@ mod tests {
             slow_disk_condition(Duration::from_millis(2140), Path::new("/x"), on("/var/lib/weft"));
         assert!(slow.message.contains("2.1 s") && slow.message.contains("/dev/mmcblk0p2"));
         assert!(
-            slow_disk_condition(SLOW_WRITE_THRESHOLD, Path::new("/x"), None)
-                .message
-                .contains("(/x)")
+            slow_disk_condition(SLOW_WRITE_LATENCY, Path::new("/x"), None).message.contains("(/x)")
         );
     }
 

@@ -6,10 +6,10 @@
 //! wrong. A member that is still alive, including this node itself, is reported instead of evicted.
 //! Members that never had a Node are not handled here.
 //!
-//! Before that, a member whose Node has been missing for [`LEAVING_DELAY`] is considered *leaving*.
-//! Kubernetes stops the agents of deleted Nodes a minute later, all at once, so their votes must
-//! have moved by then. The leader lists these members in the ConfigMap, for voters that never saw
-//! their Nodes.
+//! Before that, a member whose Node has been missing for [`MISSING_NODE_GRACE_PERIOD`] is
+//! considered *leaving*. Kubernetes stops the agents of deleted Nodes a minute later, all at once,
+//! so their votes must have moved by then. The leader lists these members in the ConfigMap, for
+//! voters that never saw their Nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use weft_proto::id::NodeId;
 pub const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// How long a Node must be missing from the API server before its node is considered to be leaving
 /// the weft cluster, so that its Raft vote moves to another node.
-pub const LEAVING_DELAY: Duration = Duration::from_secs(5);
+pub const MISSING_NODE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum number of former members to remember.
 const MAX_FORMER_MEMBERS: usize = 1000;
 
@@ -42,8 +42,8 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Returns the current state. Each deleted Node is reported once, even if no earlier snapshot
-    /// contained it.
+    /// Returns a copy of the watched Node list, and moves the recorded deletions into it. Each
+    /// deleted Node is thus reported once, even if no earlier snapshot contained it.
     pub fn snapshot(&mut self) -> Self {
         let deleted = std::mem::take(&mut self.deleted);
         let Self { complete, names, control_plane, .. } = self;
@@ -90,8 +90,8 @@ impl DepartureTracker {
         Self { had_node, ..Self::default() }
     }
 
-    /// Adopts the members that another voter has marked as leaving. The ConfigMap keeps listing
-    /// some for a while after their eviction; those are ignored.
+    /// Records the members whose Nodes another Raft voter has reported as deleted (`leaving`). The
+    /// `weft` ConfigMap keeps listing some for a while after their eviction; those are ignored.
     pub fn learn(
         &mut self,
         leaving: &BTreeSet<NodeId>,
@@ -100,7 +100,8 @@ impl DepartureTracker {
     ) {
         for node in leaving {
             if is_member(*node) && self.had_node.insert(*node) {
-                self.absent.insert(*node, now.checked_sub(LEAVING_DELAY).unwrap_or(now));
+                self.absent
+                    .insert(*node, now.checked_sub(MISSING_NODE_GRACE_PERIOD).unwrap_or(now));
             }
         }
         // Prune here too: a non-voter never evaluates Nodes, but learns of every member that
@@ -119,7 +120,8 @@ impl DepartureTracker {
     /// Returns the members that are leaving because their Nodes were deleted, or `None` if the Node
     /// list has not been reliable for long enough.
     pub fn leaving(&self, now: Instant) -> Option<BTreeSet<NodeId>> {
-        let has_elapsed = |since: Instant| now.saturating_duration_since(since) >= LEAVING_DELAY;
+        let has_elapsed =
+            |since: Instant| now.saturating_duration_since(since) >= MISSING_NODE_GRACE_PERIOD;
         let absent = self.absent.iter().filter(|(_, since)| has_elapsed(**since));
         self.reliable_since
             .is_some_and(has_elapsed)

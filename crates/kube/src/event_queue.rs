@@ -12,7 +12,7 @@ use weft_host::rate_limit::is_same_message;
 
 /// How long a health condition must persist before it is published as an Event. Startup raises some
 /// conditions briefly.
-pub const EVENT_DEBOUNCE: Duration = Duration::from_secs(5);
+pub const EVENT_DEBOUNCE_DELAY: Duration = Duration::from_secs(5);
 /// Minimum interval between two Events for one reason whose message changes.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(600);
 /// Interval for repeating an unchanged Event. Most API servers keep Events for an hour.
@@ -161,18 +161,18 @@ mod tests {
         let at = |s: u64| start + Duration::from_secs(s);
         let mut queue = EventQueue::default();
         let lasting = [condition(Reason::NoQuorum, "m")];
-        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE, at(0)), []);
-        let due = queue.due(&lasting, EVENT_DEBOUNCE, at(5));
+        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE_DELAY, at(0)), []);
+        let due = queue.due(&lasting, EVENT_DEBOUNCE_DELAY, at(5));
         assert_eq!(due[0].note, "m. Hint: do x");
         // Not delivered: due again.
-        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE, at(6)), due);
+        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE_DELAY, at(6)), due);
         queue.mark_delivered(&due[0], at(6));
-        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE, at(7)), []);
-        assert_eq!(queue.due(&[], EVENT_DEBOUNCE, at(8)), []);
-        let due = queue.due(&[], EVENT_DEBOUNCE, at(12));
+        assert_eq!(queue.due(&lasting, EVENT_DEBOUNCE_DELAY, at(7)), []);
+        assert_eq!(queue.due(&[], EVENT_DEBOUNCE_DELAY, at(8)), []);
+        let due = queue.due(&[], EVENT_DEBOUNCE_DELAY, at(12));
         assert!(!due[0].warning && due[0].note.starts_with("resolved: m"));
         queue.mark_delivered(&due[0], at(12));
-        assert_eq!(queue.due(&[], EVENT_DEBOUNCE, at(60)), []);
+        assert_eq!(queue.due(&[], EVENT_DEBOUNCE_DELAY, at(60)), []);
     }
 
     #[test]
@@ -182,19 +182,19 @@ mod tests {
         for s in 0..4 {
             queue.due(
                 &[condition(Reason::NotJoined, "m")],
-                EVENT_DEBOUNCE,
+                EVENT_DEBOUNCE_DELAY,
                 start + Duration::from_secs(s),
             );
         }
         for s in 4..20 {
-            assert_eq!(queue.due(&[], EVENT_DEBOUNCE, start + Duration::from_secs(s)), []);
+            assert_eq!(queue.due(&[], EVENT_DEBOUNCE_DELAY, start + Duration::from_secs(s)), []);
         }
         let flapping = [condition(Reason::PeerDead, "m")];
         let mut published = 0;
         for s in 20..600 {
             let now = start + Duration::from_secs(s);
             let conditions: &[Condition] = if s % 3 == 0 { &[] } else { &flapping };
-            for event in queue.due(conditions, EVENT_DEBOUNCE, now) {
+            for event in queue.due(conditions, EVENT_DEBOUNCE_DELAY, now) {
                 queue.mark_delivered(&event, now);
                 published += 1;
             }
@@ -208,15 +208,15 @@ mod tests {
         let at = |s: u64| start + Duration::from_secs(s);
         let mut queue = EventQueue::default();
         let lasting = [condition(Reason::PeerDead, "m")];
-        queue.due(&lasting, EVENT_DEBOUNCE, at(0));
-        let due = queue.due(&lasting, EVENT_DEBOUNCE, at(5));
+        queue.due(&lasting, EVENT_DEBOUNCE_DELAY, at(0));
+        let due = queue.due(&lasting, EVENT_DEBOUNCE_DELAY, at(5));
         queue.mark_delivered(&due[0], at(5));
         let note = [Condition { health: Health::Ok, ..condition(Reason::PeerDead, "m") }];
         for s in 6..60 {
-            assert_eq!(queue.due(&note, EVENT_DEBOUNCE, at(s)), []);
+            assert_eq!(queue.due(&note, EVENT_DEBOUNCE_DELAY, at(s)), []);
         }
-        assert_eq!(queue.due(&[], EVENT_DEBOUNCE, at(60)), []);
-        assert!(!queue.due(&[], EVENT_DEBOUNCE, at(64))[0].warning);
+        assert_eq!(queue.due(&[], EVENT_DEBOUNCE_DELAY, at(60)), []);
+        assert!(!queue.due(&[], EVENT_DEBOUNCE_DELAY, at(64))[0].warning);
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
             let mut published = vec![0];
             for s in (0..86_400).step_by(2) {
                 for event in
-                    queue.due(&[condition(Reason::PeerDead, &text(s))], EVENT_DEBOUNCE, at(s))
+                    queue.due(&[condition(Reason::PeerDead, &text(s))], EVENT_DEBOUNCE_DELAY, at(s))
                 {
                     queue.mark_delivered(&event, at(s));
                     published.push(s);
@@ -248,7 +248,8 @@ mod tests {
         let mut queue = EventQueue::default();
         let mut published = Vec::new();
         for s in 0..3600 {
-            for event in queue.due(&[condition(Reason::PeerDead, "m")], EVENT_DEBOUNCE, at(s)) {
+            for event in queue.due(&[condition(Reason::PeerDead, "m")], EVENT_DEBOUNCE_DELAY, at(s))
+            {
                 queue.mark_delivered(&event, at(s));
                 published.push(s);
                 if published.len() == 2 {

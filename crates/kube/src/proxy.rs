@@ -20,7 +20,7 @@ const CONFIGZ_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RESPONSE_LEN: usize = 256 << 10;
 /// How long kube-proxy must be unresponsive to count as stopped, and so as no longer syncing
 /// Services. An update takes it down only for seconds.
-const STOPPED_THRESHOLD: Duration = Duration::from_secs(60);
+const KUBE_PROXY_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the last known settings of an unresponsive kube-proxy still apply. After that, it has
 /// been removed rather than restarted.
 const SETTINGS_TTL: Duration = Duration::from_secs(180);
@@ -79,7 +79,7 @@ impl LastSettings {
 
     /// Returns true if kube-proxy responded earlier but has stopped responding.
     pub fn has_stopped(&self) -> bool {
-        self.has_responded && self.downtime() >= STOPPED_THRESHOLD
+        self.has_responded && self.downtime() >= KUBE_PROXY_DOWN_TIMEOUT
     }
 
     fn downtime(&self) -> Duration {

@@ -17,7 +17,7 @@ const DETECTION_DELAY_S: u64 = 13;
 /// Seconds between a node's polls, as in the agent's `kubernetes::recovery`.
 const POLL_INTERVAL_S: u64 = 5;
 
-/// One history of the ledger, with its voters.
+/// One branch of the simulated Raft log, with its voters.
 #[derive(Debug, Clone)]
 struct History {
     voters: BTreeSet<usize>,

@@ -53,7 +53,8 @@ impl Kube {
         self.try_request_optional(permission, request).await.ok()
     }
 
-    /// Like `request_optional`, but returns the error.
+    /// Sends a non-essential API request with [`OPTIONAL_REQUEST_TIMEOUT`]. A failure is returned
+    /// to the caller, but is not reported as a health problem.
     pub(crate) async fn try_request_optional<T>(
         &self,
         permission: ApiPermission,

@@ -79,8 +79,9 @@ pub(crate) struct Denial {
 }
 
 impl RequestStats {
-    /// Returns true if this change should be logged. If one of several servers behind an address is
-    /// down, reachability flaps with every other request, so outages are rate limited.
+    /// Returns true if this change of the API server's status should be logged. If one of several
+    /// servers behind an address is down, reachability flaps with every other request, so outage
+    /// messages are rate limited.
     pub(crate) fn should_log(&mut self, change: StatusChange, now: Instant) -> bool {
         match change {
             StatusChange::Unreachable => {

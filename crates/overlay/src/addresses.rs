@@ -45,7 +45,7 @@ use crate::peers::save_cooldown;
 const OVERLAY_FILE: &str = "overlay.json";
 /// Interval between updates of the members' address table. It uses polling, because in a large
 /// cluster some gossip record is always changing.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Addresses of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,7 +184,8 @@ impl OverlayAddresses {
         lock(&self.table).is_missing(node, Instant::now())
     }
 
-    /// Returns the missing members of which the mesh has no record.
+    /// Returns the status of the cluster members that have been unresponsive beyond the grace
+    /// period and have no gossip record.
     pub fn missing_from_mesh(&self, ledger: &Ledger, view: &MeshView) -> Vec<MemberStatus> {
         lock(&self.table).missing_from_mesh(ledger, view, Instant::now())
     }
@@ -210,7 +211,7 @@ pub(crate) async fn follow(addresses: Arc<OverlayAddresses>, policy: Option<Engi
     let mut seen: Option<(Arc<Ledger>, Arc<MeshView>)> = None;
     let (mut dirty, mut write_at) = (false, Instant::now());
     loop {
-        aligned_timer::wait(POLL_INTERVAL).await;
+        aligned_timer::wait(ADDRESS_POLL_INTERVAL).await;
         let (ledger, view) = (addresses.consensus.ledger(), addresses.mesh.view());
         let same_ledger = seen.as_ref().is_some_and(|(seen, _)| Arc::ptr_eq(seen, &ledger));
         let same_view = seen.as_ref().is_some_and(|(_, seen)| Arc::ptr_eq(seen, &view));

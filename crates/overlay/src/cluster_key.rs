@@ -16,7 +16,7 @@ use weft_host::rate_limit::LogDedup;
 use weft_mesh::MeshHandle;
 use weft_proto::api::Reason;
 
-const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Poll interval while the fingerprint, which is slow to compute, is not ready yet.
 const FINGERPRINT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -48,7 +48,7 @@ pub async fn follow(
             logged = Some(fingerprint.clone());
         }
         tokio::time::sleep(if key.is_some() == fingerprint.is_some() {
-            RELOAD_INTERVAL
+            KEY_RELOAD_INTERVAL
         } else {
             FINGERPRINT_POLL_INTERVAL
         })

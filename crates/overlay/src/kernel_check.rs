@@ -73,7 +73,8 @@ impl KernelChecker {
     }
 }
 
-/// Keeps checking the members whose agents are silent. Sends nothing while all agents answer.
+/// Keeps checking whether the kernels of members with unresponsive agents still answer. Sends
+/// nothing while all agents respond.
 pub(crate) async fn run(checker: Arc<KernelChecker>) {
     loop {
         aligned_timer::wait(POLL_INTERVAL).await;

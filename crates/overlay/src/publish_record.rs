@@ -12,10 +12,10 @@ use weft_proto::names;
 use weft_proto::wire::v1::NodeRecord;
 
 /// How long changes are batched before this node's gossip record is updated.
-const BATCH_DELAY: Duration = Duration::from_secs(2);
+const RECORD_BATCH_DELAY: Duration = Duration::from_secs(2);
 /// Interval between checks of whether this node's gossip record must be updated. Polling is needed
 /// because no event signals an MTU change or the end of the rate limit.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const RECORD_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The fields of the gossip record that this module publishes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -60,7 +60,7 @@ impl RecordFields {
 /// gossiped to the whole cluster, so all members together are limited to 50 per second.
 fn publish_interval(members: usize) -> Duration {
     let all = u32::try_from(members).unwrap_or(u32::MAX);
-    Duration::from_millis(20).saturating_mul(all).max(BATCH_DELAY)
+    Duration::from_millis(20).saturating_mul(all).max(RECORD_BATCH_DELAY)
 }
 
 /// Keeps this node's gossip record up to date. Changes that peers need to reach this node or to
@@ -89,11 +89,11 @@ pub async fn run(
             net.update_record(Box::new(move |record| fields.write(ledger_index, record)));
             published = Some(current);
         }
-        tokio::time::sleep(BATCH_DELAY).await;
+        tokio::time::sleep(RECORD_BATCH_DELAY).await;
         tokio::select! {
             changed = next_change(&mut leases) => if changed.is_err() { return },
             changed = ledgers.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = tokio::time::sleep(RECORD_POLL_INTERVAL) => {}
         }
     }
 }

@@ -18,7 +18,7 @@ use weft_proto::wire::v1::Echo;
 use crate::probe::driver::ProbeDriver;
 use crate::wireguard::Encryption;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const TUNNEL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a ping to a peer's agent over the mesh. A running agent responds within this time.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of WireGuard tunnels that are tested at once, because each check needs a mesh
@@ -58,7 +58,7 @@ pub(crate) async fn run(checker: Arc<TunnelChecker>) {
     }
     let (mut tasks, mut busy) = (JoinSet::<NodeId>::new(), BTreeSet::<NodeId>::new());
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(TUNNEL_CHECK_INTERVAL).await;
         // A task that panics terminates the process.
         while let Some(Ok(node)) = tasks.try_join_next() {
             busy.remove(&node);
@@ -77,8 +77,8 @@ pub(crate) async fn run(checker: Arc<TunnelChecker>) {
     }
 }
 
-/// Pauses the tunnel to `node` if it loses packets. If it is already paused, the peer's agent has
-/// restarted and must be notified again.
+/// Falls back to plaintext for `node` if the WireGuard tunnel to it loses packets. If the fallback
+/// is already active, the peer's agent has restarted and must be notified again.
 async fn pause_if_broken(checker: Arc<TunnelChecker>, node: NodeId) -> NodeId {
     let pauses = checker.encryption.pauses();
     if pauses.peers().contains(&node) || checker.is_tunnel_broken(node).await {

@@ -22,7 +22,7 @@ use weft_proto::id::NodeId;
 use crate::probe::driver::ProbeDriver;
 use crate::uplink;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const UNDERLAY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive polls that must show the same change of the underlay address, because an
 /// address is often removed and re-added at once.
 const CONFIRMATION_POLLS: u32 = 3;
@@ -138,8 +138,8 @@ impl AddressTracker {
 }
 
 /// Returns the underlay address to restart the agent with, if one is better than the first in
-/// `used`. `held` means that the current address is steady, or was until recently. `proven` means
-/// that it has reached all other nodes for a long time.
+/// `used`. `held` means that the current address is configured or tied to a default route, or was
+/// until recently. `proven` means that it has reached all other nodes for a long time.
 fn replacement_address(
     used: &[IpAddr],
     held: bool,
@@ -154,8 +154,8 @@ fn replacement_address(
     }
 }
 
-/// Returns the replacement for an underlay address that has disappeared. Only a steady address
-/// (configured, or tied to a default route) replaces one that was `held`.
+/// Returns the replacement for an underlay address that has disappeared. If the old address was
+/// configured or tied to a default route (`held`), the new one must be too.
 fn successor(old: Option<&IpAddr>, held: bool, seen: &AddressSnapshot) -> Option<IpAddr> {
     let new = seen.preferred.first().filter(|new| old != Some(*new))?;
     // A link that is down loses its IPv6 addresses until it is up again, but keeps its IPv4 ones.
@@ -261,7 +261,7 @@ pub(crate) async fn watch(
     let mut healthy_polls = 0;
     let old = watcher.underlay.first();
     loop {
-        aligned_timer::wait(POLL_INTERVAL).await;
+        aligned_timer::wait(UNDERLAY_POLL_INTERVAL).await;
         let mut machine = AddressSnapshot::read(&watcher.dataplane);
         tracker.update(old, &machine, watcher.probes.has_only_dead_paths());
         // An agent that started without the Node's address switches to it as soon as it is back.
@@ -328,7 +328,7 @@ pub(crate) async fn watch(
 async fn watch_uplink(watcher: &UnderlayWatcher) {
     let (mut checked, mut confirmations) = (Vec::new(), 0);
     loop {
-        aligned_timer::wait(POLL_INTERVAL).await;
+        aligned_timer::wait(UNDERLAY_POLL_INTERVAL).await;
         let addresses = watcher.dataplane.addresses();
         if addresses == checked && confirmations == 0 {
             continue;

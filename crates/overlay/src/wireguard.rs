@@ -88,7 +88,7 @@ impl Encryption {
         Ok(Self { exchange, pauses, kernel: Some(kernel), endpoint_guesses: Mutex::default() })
     }
 
-    /// Returns the state of the paused tunnels.
+    /// Returns the service that tracks which peers have fallen back from WireGuard to plaintext.
     pub(crate) fn pauses(&self) -> &PlaintextFallback {
         &self.pauses
     }
@@ -180,8 +180,9 @@ struct TunnelInputs {
 }
 
 impl TunnelInputs {
-    /// Collects the current inputs. Returns `None` if there is no ledger yet, in which case the
-    /// kernel state is left unchanged.
+    /// Collects the local inputs of the WireGuard configuration. Returns `None` if there is no
+    /// ledger yet or the check for a duplicate node identity is still running; the kernel state is
+    /// then left unchanged.
     fn collect(
         tunnels: &TunnelSync,
         key_generation: u64,
@@ -252,7 +253,8 @@ impl TunnelInputs {
 struct UnencryptedPeers(ActiveSince<NodeId>);
 
 impl UnencryptedPeers {
-    /// Updates the set. Peers for which `is_exempt` returns true are not reported.
+    /// Records which live `peers` have no encrypted tunnel: all except those for which `is_exempt`
+    /// returns true.
     fn update(
         &mut self,
         peers: &BTreeMap<NodeId, PeerIntent>,
@@ -400,8 +402,9 @@ pub(crate) fn mark_encrypted(
     status
 }
 
-/// Encrypted packets use their own port. After decryption they pass through the node's firewall
-/// again, which may only allow traffic that arrives on the uplink.
+/// Adapts a firewall hint about the VXLAN port to the encryption mode. Encrypted packets use their
+/// own `port`. After decryption they pass through the node's firewall again, which may only allow
+/// traffic that arrives on the uplink.
 pub(crate) fn with_encryption(
     hint: String,
     mode: EncryptionMode,

@@ -100,9 +100,9 @@ fn invalid_reason(list: &Value) -> Option<String> {
     (!calls_us).then(|| format!("it does not include the plugin `{PLUGIN}`"))
 }
 
-/// Returns `own` with the chained plugins and the administrator's keys from the conflist `old`.
-/// Service meshes re-add their plugin whenever it is missing, but pods started in between would run
-/// without it.
+/// Returns weft's conflist `own`, with the chained plugins and the [`PRESERVED_KEYS`] of the
+/// conflist `old`. Service meshes re-add their plugin whenever it is missing, but pods started in
+/// between would run without it.
 fn with_chained(own: &str, old: &Value, appended: &[Value]) -> Vec<u8> {
     let mut list: Value = serde_json::from_str(own).unwrap_or_default();
     let Some(mut entry) = list.pointer_mut("/plugins/0").map(Value::take) else {
@@ -171,7 +171,8 @@ pub struct Appended {
     pub(crate) damaged: Option<(PathBuf, String)>,
 }
 
-/// Reads the appended plugins. `dir` is the directory of the conflist.
+/// Reads the plugin files in [`APPENDED_DIR`], which libcni appends to weft's conflist. `dir` is
+/// the directory of the conflist.
 pub fn read_appended(dir: &Path) -> Appended {
     let entries = fs::read_dir(dir.join(APPENDED_DIR)).into_iter().flatten().flatten();
     let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_dir()));

@@ -11,7 +11,7 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::BackendError;
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
-use weft_kube::event_queue::{EVENT_DEBOUNCE, EventQueue};
+use weft_kube::event_queue::{EVENT_DEBOUNCE_DELAY, EventQueue};
 use weft_kube::events::Emitter;
 use weft_kube::watch::{ObservedClient, Outcome};
 use weft_kube::{Kube, KubeError};
@@ -27,7 +27,7 @@ use weft_proto::id::NodeId;
 
 /// Interval between checks for policy problems.
 const PROBLEM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Stop trying to publish the Event for a resolved problem after this time.
+/// How long the agent tries to publish the Event that a network policy's problem is resolved.
 const RESOLVED_PROBLEM_TTL: Duration = Duration::from_secs(600);
 
 /// Network policy on this node: the engine, and the feed of API objects to it.
@@ -64,7 +64,8 @@ impl NetworkPolicy {
         self.feed.as_ref().map(Feed::status).unwrap_or_default()
     }
 
-    /// Returns the status of the engine and the feed, or `None` if this node enforces no policy.
+    /// Returns the status of the policy engine and of its API server watches, or `None` if this
+    /// node enforces no policy.
     pub fn policy_status(&self) -> Option<PolicyStatus> {
         let feed = self.feed_status();
         // Query the engine after the feed, so that `busy` covers everything that the feed has
@@ -78,7 +79,8 @@ impl NetworkPolicy {
         })
     }
 
-    /// Returns the conditions about the API objects that the feed watches.
+    /// Returns the health conditions about the Kubernetes objects that are watched for network
+    /// policy.
     pub fn feed_conditions(&self) -> Vec<Condition> {
         let foreign_pods = |feed: &Feed| feed.foreign_pods(self.consensus.ledger().ranges());
         let foreign_pods = self.feed.as_ref().and_then(foreign_pods);
@@ -97,7 +99,7 @@ impl NetworkPolicy {
         }
     }
 
-    /// Returns the conditions that the engine reports.
+    /// Returns the health conditions that the network policy engine reports.
     pub fn engine_conditions(&self) -> Vec<Condition> {
         self.policy.iter().flat_map(EngineHandle::conditions).collect()
     }
@@ -129,7 +131,8 @@ impl NetworkPolicy {
             || block.owner == self.me && self.dataplane.addresses().contains(&address)
     }
 
-    /// Watches the API server, if there is one. Never returns.
+    /// Watches the Kubernetes objects that network policy depends on, if policy is enforced. Never
+    /// returns.
     pub(crate) async fn run(self: Arc<Self>, kube: Kube) {
         match &self.feed {
             Some(feed) => {
@@ -181,7 +184,7 @@ impl NetworkPolicy {
             for (policy, (queue, _)) in &mut queues {
                 queue.set_repeat_interval(events.repeat_interval());
                 let conditions = problems.get(policy).map_or(&[][..], Vec::as_slice);
-                for event in queue.due(conditions, EVENT_DEBOUNCE, Instant::now()) {
+                for event in queue.due(conditions, EVENT_DEBOUNCE_DELAY, Instant::now()) {
                     match events.emit(&object_reference(policy), &event).await {
                         // `NotFound` means that the policy was deleted with its namespace, so the
                         // Event has no recipient.
@@ -248,8 +251,8 @@ fn object_reference(policy: &PolicyRef) -> ObjectReference {
     }
 }
 
-/// Requests an explanation from the engine. `knows_remote_pods` is true if the feed watches the
-/// pods of other nodes.
+/// Asks the policy engine why a connection is allowed or denied. `knows_remote_pods` is true if
+/// this node watches the pods of other nodes.
 async fn query_engine(
     engine: &EngineHandle,
     question: &ExplainQuery,

@@ -22,7 +22,8 @@ use crate::policy::local_pod;
 /// ends on a timeout, and no event signals that.
 pub const SETTLING_PUBLISH_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The only writer of the intent and of the list of local pods.
+/// The only writer of the data plane's desired state (the intent) and of the policy engine's list
+/// of local pods.
 pub struct IntentPublisher {
     config: Arc<Config>,
     started: Instant,
@@ -60,7 +61,7 @@ impl IntentPublisher {
         self.publish_intent();
     }
 
-    /// Computes the full intent and publishes it to the data plane.
+    /// Computes the data plane's full desired state (the intent) and publishes it.
     ///
     /// Does nothing and returns false until the routes are known. The existing kernel state keeps
     /// forwarding packets until then.
@@ -132,7 +133,9 @@ impl IntentPublisher {
         families
     }
 
-    /// Publishes changes of the leases that no request has published itself. Never returns.
+    /// Passes address lease changes to the data plane, unless the API request that caused them
+    /// already has. Also republishes the full desired state for a while after startup. Never
+    /// returns.
     pub(crate) async fn run(self: Arc<Self>) {
         let settling_end = async {
             let mut is_settling = true;

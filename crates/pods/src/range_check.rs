@@ -29,9 +29,9 @@ pub fn check_overlaps_with_predecessor(
     ensure_no_overlaps(config, &found, "")
 }
 
-/// Like [`check_overlaps_with_predecessor`], for the hosts that this node has connections to. The
-/// node may not need all of them, so they only count if it may bootstrap a cluster with a range
-/// that the operator did not choose.
+/// Fails if the pod CIDR contains a host that this node has a connection to. The node may not need
+/// all such hosts, so they only count if it may bootstrap a cluster with a range that the operator
+/// did not choose.
 pub fn check_connections(config: &Config) -> Result<()> {
     if has_raft_log(&config.state_dir) {
         return Ok(());

@@ -79,8 +79,8 @@ pub struct Pods {
 }
 
 impl Pods {
-    /// Creates all parts. Their tasks are added to `tasks`, which the caller starts after
-    /// [`Sweeper::recover`].
+    /// Creates the components that manage this node's pods. Their tasks are added to `tasks`, which
+    /// the caller starts after [`Sweeper::recover`].
     pub fn new(inputs: PodsInputs, tasks: &mut PendingTasks) -> Self {
         let PodsInputs {
             config,

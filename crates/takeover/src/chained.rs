@@ -21,7 +21,8 @@ pub(crate) fn plugin_type(plugin: &Value) -> &str {
     plugin["type"].as_str().unwrap_or_default()
 }
 
-/// Returns `weft` with the chained plugins of `old` that it lacks, or `None` if it lacks none.
+/// Returns the conflist `weft`, extended by the chained plugins that only the previous CNI plugin's
+/// conflist (`old`) has. Returns `None` if there are none.
 pub(crate) fn carry_over(old: &Value, mut weft: Value) -> Option<Value> {
     let list = weft.get_mut("plugins")?.as_array_mut()?;
     let mut missing = plugins(old);

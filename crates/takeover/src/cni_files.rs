@@ -110,7 +110,8 @@ fn activate_in(dir: &Path, record: &TakeoverRecord) -> io::Result<()> {
     ignore(ErrorKind::NotFound, renamed)
 }
 
-/// Returns true if the default network of Multus is this file, or a copy that calls this plugin.
+/// Returns true if the default network of Multus is the CNI configuration `file`, or an embedded
+/// configuration that calls `plugin`.
 pub(crate) fn delegates_to(multus: &Value, file: &str, plugin: &str) -> bool {
     match multus::default_network(multus) {
         Some(DefaultNetwork::File(name)) => name == file,
@@ -143,7 +144,8 @@ pub(crate) fn restore(config: &Config, record: &TakeoverRecord) -> Result<()> {
     Ok(())
 }
 
-/// Removes the old network's file, and the files that only the takeover needed.
+/// Removes the previous CNI plugin's configuration file, and the backups and the symlink that only
+/// the migration needed.
 pub(crate) fn remove_old(config: &Config, record: &TakeoverRecord) -> Result<()> {
     for dir in cni::conf_dirs(config) {
         let remove = || {

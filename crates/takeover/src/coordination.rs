@@ -300,8 +300,8 @@ fn bootstrap_quorum(agent: &dyn MeshAgent, addresses: &[IpAddr]) -> usize {
     }
 }
 
-/// Returns true if the condition must be fixed before the next node migrates. For a node that has
-/// not migrated, only obstacles count.
+/// Returns true if a node's health condition must be fixed before the next node migrates. Always
+/// false for a node that has not migrated: only its pre-migration checks count.
 fn blocks_rollout(condition: &Condition, stage: Stage) -> bool {
     let takeover_reasons = [Reason::TakeoverUnfinished, Reason::TakeoverClash, Reason::DataPath];
     stage != Stage::Before

@@ -64,7 +64,8 @@ pub(crate) fn examine(
     Ok(plan)
 }
 
-/// Surveys the pods that are still on the old network. Its bridge and tunnels may be gone.
+/// Lists the pods that are still attached to the previous CNI plugin, as a migration plan. That
+/// plugin's bridge and tunnels may be gone.
 pub(crate) fn survey_remaining(config: &Config, record: &TakeoverRecord) -> Result<Plan> {
     survey::with_stable_layout(
         || Ok(Layout { gateways: record.gateways(), ..record.predecessor().read_layout()? }),

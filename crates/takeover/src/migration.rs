@@ -32,7 +32,7 @@ use crate::undo::{PROPAGATION_DELAY, hand_back_addresses, remove_old_network};
 use crate::{cni_files, host_local, old_agent, restore};
 
 /// Delay before a migration step is retried.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const STEP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the voters may take to commit a proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between searches for new pods of the old network.
@@ -65,7 +65,8 @@ pub struct Migration {
 }
 
 impl Migration {
-    /// Adopts all pods of the old network. Must run before the agent changes anything else.
+    /// Moves all running pods of the previous CNI plugin to weft. Must run before the agent changes
+    /// anything else.
     pub async fn adopt_at_startup(self: &Arc<Self>, record: TakeoverRecord) -> Result<()> {
         // Reserve the network and broadcast addresses of each subnet: adopted pods do not treat
         // them as hosts, and the first is also a tunnel's address. The last IPv6 address is not in
@@ -168,8 +169,8 @@ impl Migration {
         }
     }
 
-    /// Reserves the addresses of pods that the old network is still attaching. The sweep frees
-    /// those that are never used.
+    /// Reserves the addresses of pods that the previous CNI plugin is still attaching. The periodic
+    /// cleanup of leases frees those that are never used.
     fn reserve_pending(&self, record: &TakeoverRecord) {
         for (key, addresses) in record.kind().pending_attachments(&self.config, record) {
             let host_ifname = names::host_ifname(&key.container_id, &key.ifname);
@@ -230,14 +231,14 @@ impl Migration {
                     return;
                 }
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(STEP_RETRY_INTERVAL).await;
         }
     }
 
     /// Suspends the old network's host port rules, once weft's own are in the kernel.
     async fn take_host_ports(&self, record: &TakeoverRecord) {
         while !self.publisher.publish_intent() || self.dataplane.wait_applied().await.is_err() {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(STEP_RETRY_INTERVAL).await;
         }
         let containers =
             self.ipam.leases().into_iter().map(|lease| lease.key.container_id).collect();
@@ -249,9 +250,9 @@ impl Migration {
         }
     }
 
-    /// Makes other nodes use the old network's tunnels, then restarts the agent.
-    /// [`crate::undo::restore_all_pods`]
-    /// does the rest at startup, while no data plane is running that would revert its changes.
+    /// Starts undoing the migration: makes other nodes use the previous CNI plugin's tunnels, then
+    /// restarts the agent. [`crate::undo::restore_all_pods`] does the rest at startup, while no
+    /// data plane is running that would revert its changes.
     async fn begin_undo(&self, record: &TakeoverRecord) {
         loop {
             match self.prepare_undo(record).await {
@@ -264,7 +265,7 @@ impl Migration {
                     self.conditions.set(Reason::TakeoverUnfinished, Some(unfinished(&error)));
                 }
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(STEP_RETRY_INTERVAL).await;
         }
     }
 
@@ -327,7 +328,7 @@ impl Migration {
                     self.conditions.set(Reason::TakeoverUnfinished, Some(unfinished(&error)));
                 }
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(STEP_RETRY_INTERVAL).await;
         }
     }
 }

@@ -27,8 +27,9 @@ const FLANNELD_RESYNC_TIMEOUT: Duration = Duration::from_secs(8);
 /// Like [`FLANNELD_RESYNC_TIMEOUT`], for the flannel embedded in k3s, which checks its iptables
 /// rules every 50 s.
 const K3S_RESYNC_TIMEOUT: Duration = Duration::from_secs(55);
-/// How long after it was due flannel's repair of an iptables rule still shows that flannel is
-/// running. A repair that is noticed later says nothing about the present.
+/// Margin on flannel's resync timeout. weft changes an iptables rule to see whether a running
+/// flannel repairs it; a repair that is noticed after the timeout plus this margin does not show
+/// that flannel still runs.
 const REPAIR_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// A file in `RUN_DIR` whose modification time is when the canary, a change to an iptables rule
 /// that a running flannel repairs, was last armed.

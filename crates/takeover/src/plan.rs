@@ -9,7 +9,8 @@ use crate::masquerade::Masquerading;
 /// The advice for cases in which a live migration is not possible.
 pub(crate) const REPLACE_HINT: &str = "replace that network and recreate all its pods instead";
 
-/// The result of a survey of this node.
+/// The migration plan for this node: the pods and subnets to take over from the previous CNI
+/// plugin, and the problems that prevent it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     /// The node's own address in each pod subnet, with the subnet's prefix length. One per family,

@@ -53,7 +53,7 @@ impl TakeoverRecord {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Removes the record, which ends the migration.
+    /// Removes the file that describes the previous CNI plugin, which ends the migration.
     pub(crate) fn remove(config: &Config) -> Result<()> {
         Ok(fs::remove_file(config.state_dir.join(RECORD_FILE))?)
     }
@@ -86,7 +86,7 @@ impl TakeoverRecord {
     }
 }
 
-/// Reads the record that an earlier run wrote.
+/// Reads the saved description of the previous CNI plugin, which exists during a migration.
 pub fn read_record(config: &Config) -> Option<TakeoverRecord> {
     serde_json::from_slice(&fs::read(config.state_dir.join(RECORD_FILE)).ok()?).ok()
 }

@@ -68,7 +68,8 @@ pub fn start_migration(config: &Config) -> Result<Option<TakeoverRecord>> {
     Ok(Some(record))
 }
 
-/// Starts a migration if one is due, then runs [`check_overlaps_with_predecessor`].
+/// Starts a migration if one is due, then checks that the pod CIDR overlaps no network on this host
+/// except the previous CNI plugin's. See [`check_overlaps_with_predecessor`].
 pub fn check_overlaps(config: &Config) -> Result<()> {
     let predecessor = start_migration(config)?.map(|record| record.predecessor());
     check_overlaps_with_predecessor(config, predecessor.as_ref())

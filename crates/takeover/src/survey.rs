@@ -107,7 +107,8 @@ pub(crate) fn with_stable_layout(
     make_plan(&layout)
 }
 
-/// Builds the plan from the old network's layout on this node and the runtime's CNI cache.
+/// Builds the migration plan from the previous CNI plugin's interfaces on this node and the
+/// runtime's CNI cache.
 pub(crate) fn plan(
     bridge: &str,
     layout: &Layout,

@@ -17,7 +17,7 @@ use crate::out::print_stderr;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two fetches of captured packets from the agent while few packets arrive.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PACKET_FETCH_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub(crate) struct CaptureArgs {
@@ -107,7 +107,7 @@ fn run(client: &Client, args: &CaptureArgs) -> anyhow::Result<()> {
             break;
         }
         if batch.packets.len() < 16 {
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(PACKET_FETCH_INTERVAL);
         }
     }
     // It is not an error if the reader closes the pipe early.

@@ -44,7 +44,7 @@ fn run_on_nodes(
     Ok(serde_json::from_str(&replies)?)
 }
 
-/// Parses a node's reply as the result type of its step.
+/// Parses a node's reply to a diagnostic request as that request's result type.
 fn parse_reply<T: DeserializeOwned>(reply: &NodeReply) -> Result<T, StepError> {
     // Deserialize from text rather than from a `Value`, so that the binary has one deserializer for
     // each type instead of two.

@@ -34,8 +34,9 @@ fn cidr_mismatch(pods: &[IpNet], ranges: &[IpNet]) -> Option<Condition> {
     check_cluster_cidr(pods, ranges).map(|problem| condition(&[problem]))
 }
 
-/// Like `cidr_mismatch`, but before the cluster is bootstrapped. The range can still be chosen
-/// freely now; later it can only grow.
+/// Returns a `Broken` condition if kube-proxy's `clusterCIDR` (`pods`) does not contain the pod
+/// CIDRs of a cluster that is not bootstrapped yet. They can still be chosen freely now; later they
+/// can only grow.
 pub(crate) fn initial_cidr_mismatch(pods: &[IpNet], ranges: &[IpNet]) -> Option<Condition> {
     let found = cidr_mismatch(pods, ranges)?;
     let hint = format!(
@@ -46,8 +47,9 @@ pub(crate) fn initial_cidr_mismatch(pods: &[IpNet], ranges: &[IpNet]) -> Option<
     Some(Condition { health: Health::Broken, hint, ..found })
 }
 
-/// Like `cidr_mismatch`, for a range that is about to be added, which cannot be undone. Returns
-/// `None` if the existing ranges already mismatch, because one more makes nothing worse.
+/// Returns an error message if kube-proxy's `clusterCIDR` (`pods`) does not contain `range`, a pod
+/// CIDR that is about to be added irreversibly. Returns `None` if the existing `ranges` already
+/// mismatch, because one more makes nothing worse.
 pub(crate) fn added_cidr_mismatch(
     pods: &[IpNet],
     ranges: &[IpNet],

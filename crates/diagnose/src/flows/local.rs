@@ -33,7 +33,7 @@ const MIN_DUMP_INTERVAL: Duration = Duration::from_secs(4);
 const DUMP_INTERVAL_FACTOR: u32 = 125;
 /// How long a conntrack snapshot is kept after the next one is due, so that rates can be computed
 /// between two scrapes.
-const SNAPSHOT_RETENTION: Duration = Duration::from_secs(90);
+const SNAPSHOT_RETENTION_PERIOD: Duration = Duration::from_secs(90);
 /// Timeout for fetching the flows that network policy has recently denied. The policy thread may be
 /// busy applying a large change.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -138,7 +138,7 @@ impl Reader {
     /// Drops the conntrack snapshot if it has expired. Returns true if none remains.
     pub(crate) fn expire(&self, now: Instant) -> bool {
         self.0.try_lock().is_ok_and(|mut last| {
-            last.take_if(|last| now >= last.next_due + SNAPSHOT_RETENTION);
+            last.take_if(|last| now >= last.next_due + SNAPSHOT_RETENTION_PERIOD);
             last.is_none()
         })
     }

@@ -52,12 +52,12 @@ pub struct Step {
 }
 
 impl Step {
-    /// Creates a step whose result is known.
+    /// Creates a step of a packet trace that is known to pass or to block the packet.
     pub fn new(step: &str, passes: bool, message: String) -> Self {
         Self { step: step.to_owned(), passes, unknown: false, message, dnat_to: None }
     }
 
-    /// Creates a step that could not be evaluated.
+    /// Creates a step of a packet trace that could not be evaluated. It does not count as blocking.
     pub fn unknown(step: &str, message: String) -> Self {
         Self { unknown: true, ..Self::new(step, true, message) }
     }

@@ -23,7 +23,7 @@ pub const MAX_WATCH_SECONDS: u8 = 30;
 /// How long to collect a packet's nftables trace events after the first one. A packet traverses all
 /// hooks without delay, so no events follow after this time.
 const EVENT_WINDOW: Duration = Duration::from_millis(100);
-/// Maximum number of events per packet.
+/// Maximum number of nftables trace events that are collected for one packet.
 const MAX_EVENTS: usize = 256;
 
 /// A trace event: a packet matched a rule or reached the end of a chain.

@@ -72,7 +72,8 @@ pub(crate) async fn gather(
     Ok(all)
 }
 
-/// Returns a superset of a node's flows that match the selection.
+/// Queries a node for the flows that match `selection`. The result may contain other flows too, so
+/// the caller must apply the pod filter.
 async fn query_node(
     ui: &WebUi,
     node: NodeId,

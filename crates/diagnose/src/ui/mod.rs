@@ -44,7 +44,7 @@ use crate::flows::local::{LocalFlows, Reader};
 
 const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for expired cache entries.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+const CACHE_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the web UI needs from the rest of the agent.
 pub struct WebUiInputs {
@@ -119,7 +119,7 @@ impl WebUi {
         loop {
             used.notified().await;
             loop {
-                tokio::time::sleep(EXPIRY_INTERVAL).await;
+                tokio::time::sleep(CACHE_EXPIRY_INTERVAL).await;
 
                 let now = Instant::now();
                 let is_cache_empty =
@@ -132,7 +132,7 @@ impl WebUi {
     }
 }
 
-/// State that is kept while a client is watching.
+/// The caches and polling state that are kept while the web UI has a client.
 struct UiState {
     names: names::NameCache,
     rounds: rounds::Rounds,

@@ -20,8 +20,8 @@ use super::cache::Cache;
 use super::queries::{ViewRequest, query_view};
 use crate::flows::pods::{AddressHolder, Pods, fill_pod_names};
 
-/// Maximum number of nodes that are queried for pod names for one list. The owners of the first
-/// addresses are chosen.
+/// Maximum number of nodes that are queried for the pod names in one list of flows. The nodes that
+/// own the first addresses in the list are chosen.
 const MAX_QUERIED_NODES: usize = 32;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const API_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,9 +67,9 @@ impl<'a> NodesByAddress<'a> {
         Self(nodes)
     }
 
-    /// Returns the name of the node with this address, as seen from the node `counted_on`. It is
-    /// unknown which nodes share a site, so a private address behind NAT resolves only to
-    /// `counted_on` itself.
+    /// Returns the name of the node with this address, in a flow that the node `counted_on`
+    /// reported. It is unknown which nodes share a site, so a private address behind NAT resolves
+    /// only to `counted_on` itself.
     fn name(&self, address: IpAddr, counted_on: &str) -> Option<String> {
         let is_here = |member: &Member| member.record.name == counted_on;
         let is_private = |Member { record, .. }: &Member| {

@@ -8,7 +8,7 @@ use weft_proto::api::{LeaseInfo, MemberStatus, PolicyPod};
 use super::WebUi;
 use crate::flows::pods::display_name;
 
-/// Maximum number of pods in a report.
+/// Maximum number of pods that a node reports to the web UI.
 const MAX_PODS: usize = 2000;
 
 /// Returns this node's conditions and up to `max_paths` paths whose state is `at_least` or worse.

@@ -23,8 +23,9 @@ use super::overview::{Reports, build_overview};
 use super::queries::{MAX_SMALL_CLUSTER_NODES, ViewRequest, query_json};
 use super::{WebUi, to_document};
 
-/// Number of nodes queried per second in larger clusters. Each query may occupy a connection for 20
-/// s, and enough of the default `CONN_LIMIT` must remain for flows and for the agent's own work.
+/// Number of nodes that the web UI polls per second in a large cluster. Each query may occupy a
+/// connection for 20 s, and enough of the default `CONN_LIMIT` must remain for flows and for the
+/// agent's own work.
 const QUERIES_PER_SECOND: usize = 4;
 /// One round of polling the nodes for the web UI takes one second per this many nodes, because the
 /// resulting overview grows with the cluster.
@@ -157,8 +158,8 @@ struct RoundRobin {
 }
 
 impl RoundRobin {
-    /// Chooses at most `budget` nodes from the sorted lists. Up to half of the budget goes to
-    /// `unhealthy` nodes first.
+    /// Chooses at most `budget` nodes for the web UI to poll next, round-robin. Up to half of the
+    /// budget goes to `unhealthy` nodes first. Both lists must be sorted.
     fn choose(&mut self, all: &[NodeId], unhealthy: &[NodeId], budget: usize) -> BTreeSet<NodeId> {
         let mut chosen = BTreeSet::new();
         for (last, (nodes, until)) in

@@ -17,7 +17,7 @@ const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_PAGE_SIZE: u32 = 500;
 const MIN_PAGE_SIZE: u32 = 30;
 /// Response time for one page of a list below which the page size is increased.
-const FAST_PAGE_THRESHOLD: Duration = Duration::from_secs(5);
+const FAST_PAGE_LATENCY: Duration = Duration::from_secs(5);
 
 /// The next request to send to the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,7 +124,7 @@ impl Cursor {
     pub(crate) fn adapt_page_size(&mut self, time: Option<Duration>) {
         self.page_size = match time {
             None => (self.page_size / 4).max(MIN_PAGE_SIZE),
-            Some(time) if time < FAST_PAGE_THRESHOLD => (self.page_size * 4).min(MAX_PAGE_SIZE),
+            Some(time) if time < FAST_PAGE_LATENCY => (self.page_size * 4).min(MAX_PAGE_SIZE),
             Some(_) => self.page_size,
         };
     }

@@ -98,7 +98,8 @@ impl State {
         }
     }
 
-    /// Sends the probes that look for dead source ports. `losing` peers have lost a periodic probe.
+    /// Probes peers from different UDP source ports, to find a dead link in a bond or ECMP group.
+    /// `losing` lists the peers that have lost a periodic probe.
     fn sweep_ports(&mut self, now: Duration, losing: &[NodeId]) {
         let Self { paths, sweeps, directory, .. } = self;
         paths.take_losses().iter().chain(losing).for_each(|node| sweeps.suspect(*node));
@@ -260,7 +261,8 @@ async fn select_paths(driver: &DetourDriver) {
     }
 }
 
-/// Refreshes the peers and their traffic, and runs a probe round. Returns true if there is traffic.
+/// Reads which peers this node sends traffic to, and queues probes of the paths to them. Returns
+/// true if there is traffic.
 fn run_round(driver: &DetourDriver, reader: &mut Option<TrafficReader>) -> bool {
     let (directory, enabled) = (driver.directory(), driver.detours_enabled());
     let traffic = if enabled { read_traffic(reader, driver) } else { Traffic::default() };

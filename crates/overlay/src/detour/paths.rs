@@ -33,25 +33,28 @@ const LATE_REPLY_WINDOW: Duration = Duration::from_secs(5);
 /// Maximum number of relays that one [`Trial`] probes.
 const MAX_TRIAL_RELAYS: usize = 3;
 const MAX_CONCURRENT_TRIALS: usize = 8;
-/// Burst limit for futile trials, which change nothing; after that, one per second. A congested
-/// link loses probes to all peers, and must not get more probes as a result.
+/// Burst limit for path comparisons ([`Trial`]) that end without a path change; after that, one
+/// runs per second. A congested link loses probes to all peers, and must not get more probes as a
+/// result.
 const FUTILE_TRIAL_BURST: u32 = 64;
-/// Number of futile trials for one peer that run back to back, each with different relays. After
-/// that, the backoff grows up to [`MAX_TRIAL_BACKOFF`].
+/// Number of comparisons of the paths to one peer ([`Trial`]) that run back to back, each with
+/// different relays, while none finds a better path. After that, the backoff grows up to
+/// [`MAX_TRIAL_BACKOFF`].
 const MAX_IMMEDIATE_TRIALS: u32 = 3;
 const MAX_TRIAL_BACKOFF: Duration = Duration::from_secs(16);
-/// Number of consecutive probe replies from a peer that reset the backoff between its trials.
+/// Number of consecutive probe replies from a peer that reset the backoff between comparisons of
+/// the paths to it.
 const BACKOFF_RESET_REPLIES: u32 = 8;
 /// How long a bypassed direct path must answer probes before a trial tests whether traffic can fail
 /// back to it. The time doubles if the path failed within [`RELAPSE_WINDOW`] of the last failback.
 const FAILBACK_HOLD_TIME: Duration = Duration::from_secs(20);
 const RELAPSE_WINDOW: Duration = Duration::from_secs(300);
-/// A direct path is blocked one way if this many probes in a row are lost while as many of the peer's
-/// arrive, the last one within [`ONE_WAY_MAX_AGE`].
+/// A direct path is blocked one way if this many probes in a row are lost while as many of the
+/// peer's arrive, the last one within [`ONE_WAY_MAX_AGE`].
 const ONE_WAY_PROBES: u32 = 5;
 const ONE_WAY_MAX_AGE: Duration = Duration::from_secs(10);
 
-/// What [`Paths`] needs to know about the other nodes.
+/// Tells the path selection ([`Paths`]) which nodes are alive and which can relay traffic.
 pub(super) trait Members {
     /// Returns true if the node's agent is expected to reply.
     fn is_alive(&self, node: NodeId) -> bool;
@@ -104,7 +107,7 @@ struct PeerState {
     last_failback: Option<Duration>,
 }
 
-/// A direct path that a detour bypasses.
+/// The probe history of the direct path to a peer whose traffic goes through a relay node.
 #[derive(Debug, Default)]
 struct BypassedPath {
     probed: Option<Duration>,
@@ -196,8 +199,9 @@ impl Paths {
         detoured.filter(|node| self.peers.get(node).is_some_and(is_one_way)).collect()
     }
 
-    /// Queues a trial because the peer has found packet loss on the direct path. Probes travel both
-    /// ways, so this node would find the same, but possibly only seconds later.
+    /// Queues a comparison of the paths to `node` (a [`Trial`]), because that peer has found packet
+    /// loss on the direct path. Probes travel both ways, so this node would find the same, but
+    /// possibly only seconds later.
     pub(super) fn join_trial(&mut self, now: Duration, node: NodeId) {
         let in_backoff = now < self.peers.entry(node).or_default().next_trial;
         if self.via(node).is_none() && !in_backoff && !self.trials.contains_key(&node) {
@@ -205,8 +209,8 @@ impl Paths {
         }
     }
 
-    /// Runs a probe round. Call it every [`ROUND_INTERVAL`] while some peers are `busy` (packets
-    /// were sent to them); otherwise once per second is enough.
+    /// Queues the regular probes of the paths to peers. Call it every [`ROUND_INTERVAL`] while some
+    /// peers are `busy` (packets were sent to them); otherwise once per second is enough.
     pub(super) fn run_round(
         &mut self,
         now: Duration,
@@ -328,7 +332,8 @@ impl Paths {
         deadlines.chain(self.trials.values().map(|trial| trial.due)).min()
     }
 
-    /// Handles timeouts and trials that are due. Returns the probes to send, including the round's.
+    /// Expires unanswered probes and advances the path comparisons that are due. Returns the probes
+    /// to send, including those that [`Self::run_round`] has queued.
     pub(super) fn step(
         &mut self,
         now: Duration,

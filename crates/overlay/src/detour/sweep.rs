@@ -1,12 +1,12 @@
 //! Finds tunnels that lose packets of some source ports only. This module does no I/O.
 //!
-//! Switches and routers pick the link of a bond or an ECMP group by the tunnel's UDP source port. If
-//! one link is dead, some connections always fail and all others work. A detour does not help when
-//! the link is part of the node's own uplink, so the fault has to be reported.
+//! Switches and routers pick the link of a bond or an ECMP group by the tunnel's UDP source port.
+//! If one link is dead, some connections always fail and all others work. A detour does not help
+//! when the link is part of the node's own uplink, so the fault has to be reported.
 //!
 //! One small probe every [`SAMPLE_INTERVAL`] samples the next peer from a random port. A lost probe
-//! starts a *sweep*: several passes over all ports. Ports that never answer beside ports that always
-//! do are a dead link; random loss hits all ports alike.
+//! starts a *sweep*: several passes over all ports. Ports that never answer beside ports that
+//! always do are a dead link; random loss hits all ports alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,13 +27,13 @@ const MAX_SILENT_PASSES: u32 = 3;
 const MAX_UNSTEADY_PORTS: usize = 4;
 /// Minimum time between two sweeps over the source ports to one peer. It doubles with each
 /// inconclusive sweep.
-const MIN_BACKOFF: Duration = Duration::from_secs(10);
-const MAX_BACKOFF: Duration = Duration::from_secs(320);
+const MIN_SWEEP_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_SWEEP_BACKOFF: Duration = Duration::from_secs(320);
 /// Minimum time from the end of a source port sweep to the next sweep of any peer.
 const SWEEP_COOLDOWN: Duration = Duration::from_secs(3);
 /// Maximum number of peers that are reported as unreachable from some source ports. A dead link in
 /// this node's uplink affects every peer. Naming a few is enough.
-const MAX_FINDINGS: usize = 8;
+const MAX_REPORTED_PEERS: usize = 8;
 /// Mask for the low byte of a probe's nonce, which holds the pass and the port index. The other
 /// bits identify the port sweep.
 const INDEX_MASK: u64 = 0xff;
@@ -116,7 +116,8 @@ impl PortSweeps {
         &self.dead_ports
     }
 
-    /// Records that another kind of probe to `peer` was lost.
+    /// Makes `peer` a candidate for probing from all source ports, because a regular probe to it
+    /// was lost.
     pub(super) fn suspect(&mut self, peer: NodeId) {
         self.suspects.insert(peer);
     }
@@ -164,7 +165,7 @@ impl PortSweeps {
     /// those that lost a probe or have dead ports to confirm.
     fn pick_peer(&self, now: Duration) -> Option<NodeId> {
         let due_at = |peer: &NodeId| self.backoffs.get(peer).map_or(Duration::ZERO, |it| it.until);
-        let suspects = self.suspects.iter().filter(|_| self.dead_ports.len() < MAX_FINDINGS);
+        let suspects = self.suspects.iter().filter(|_| self.dead_ports.len() < MAX_REPORTED_PEERS);
         let candidates = self.dead_ports.keys().chain(suspects).copied();
         candidates.filter(|peer| now >= due_at(peer)).min_by_key(due_at)
     }
@@ -176,10 +177,11 @@ impl PortSweeps {
         self.suspects.remove(&peer);
         let backoff = self.backoffs.entry(peer).or_default();
         if result == SweepResult::Inconclusive {
-            backoff.until = now + MAX_BACKOFF.min(MIN_BACKOFF * (1 << backoff.inconclusive.min(8)));
+            backoff.until =
+                now + MAX_SWEEP_BACKOFF.min(MIN_SWEEP_BACKOFF * (1 << backoff.inconclusive.min(8)));
             backoff.inconclusive = backoff.inconclusive.saturating_add(1);
         } else {
-            *backoff = Backoff { until: now + MIN_BACKOFF, inconclusive: 0 };
+            *backoff = Backoff { until: now + MIN_SWEEP_BACKOFF, inconclusive: 0 };
         }
         match result {
             SweepResult::DeadPorts(count) => self.dead_ports.insert(peer, count),
@@ -187,8 +189,8 @@ impl PortSweeps {
         };
     }
 
-    /// Records the answer to a source port probe. Returns false if the nonce belongs to no sample
-    /// or sweep.
+    /// Records the answer to a probe that tests one UDP source port. Returns false if the nonce
+    /// belongs neither to the pending spot check nor to the running sweep over all ports.
     pub(super) fn record_answer(&mut self, nonce: u64) -> bool {
         if self.sample.take_if(|(_, expected)| *expected == nonce).is_some() {
             return true;
@@ -224,8 +226,8 @@ mod tests {
             Self { sweeps: PortSweeps::default(), now: Duration::ZERO, rng }
         }
 
-        /// Runs with `loss` as the loss probability of each port. Returns the number of probes sent,
-        /// and the number of seconds with a finding.
+        /// Runs with `loss` as the loss probability of each port. Returns the number of probes
+        /// sent, and the number of seconds with a finding.
         fn run(&mut self, seconds: u64, loss: impl Fn(usize) -> f64) -> (usize, usize) {
             let (mut sent, mut reported) = (0, 0);
             for _ in 0..seconds {

@@ -92,12 +92,13 @@ impl Trial {
         Self { failback: true, ..Self::for_failover(now, None, &[], timeout) }
     }
 
-    /// Returns true if the trial was created by [`Self::for_failback`].
+    /// Returns true if this trial tests whether traffic can return from a relay to the direct path.
     pub(super) fn is_failback(&self) -> bool {
         self.failback
     }
 
-    /// Returns true if the direct path is in use and has lost probes in this trial too.
+    /// Returns true if the direct path is in use, and this path comparison has confirmed that it
+    /// loses probes.
     pub(super) fn is_direct_lossy(&self) -> bool {
         !self.failback && self.rounds == LONG_TRIAL_ROUNDS && self.paths[0].via.is_none()
     }
@@ -107,7 +108,8 @@ impl Trial {
         self.sent < self.rounds
     }
 
-    /// Starts the next round. Returns the paths to probe, and whether the probes are large.
+    /// Starts the next probe round of this path comparison. Returns the paths to probe, and whether
+    /// the probes are large.
     pub(super) fn next_round(&mut self, now: Duration) -> (Vec<Via>, bool) {
         (self.sent, self.last_sent) = (self.sent + 1, now);
         let slowest = self.paths.iter().filter_map(PathStats::rtt).max().unwrap_or_default();

@@ -87,7 +87,8 @@ impl<'a> Message<'a> {
     }
 }
 
-/// The headers of a datagram on a chosen path.
+/// The addresses for the VXLAN and inner headers of a datagram that the agent encapsulates itself,
+/// to send it directly or through a given relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Envelope {
     /// This node.

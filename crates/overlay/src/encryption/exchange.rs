@@ -33,13 +33,13 @@ use super::statement;
 /// Number of neighbors to which a new statement (a node's signed WireGuard key) is forwarded.
 const FAN_OUT: usize = 4;
 /// How long new statements (signed WireGuard keys) are batched before they are forwarded.
-const BATCH_DELAY: Duration = Duration::from_millis(50);
+const KEY_BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of signed WireGuard keys in one gossip message. It keeps the message below
 /// 64 KiB, a size that a node can always accept.
 const MAX_STATEMENTS_PER_MESSAGE: usize = 200;
 
 /// Interval between rounds of requests for the WireGuard keys of other nodes.
-const FETCH_INTERVAL: Duration = Duration::from_secs(5);
+const KEY_FETCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between requests for WireGuard keys right after startup, when most are missing.
 const STARTUP_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long after startup [`STARTUP_FETCH_INTERVAL`] applies.
@@ -76,8 +76,8 @@ impl KeyExchange {
     /// The message kinds that this service handles.
     pub(crate) const KINDS: &'static [u16] = &[TunnelKeyQuery::KIND, TunnelKeys::KIND];
 
-    /// Creates the service, and loads the statements that a previous agent run saved in
-    /// `state_dir`. `session` identifies this run.
+    /// Creates the key exchange, and loads the signed WireGuard keys that a previous agent run
+    /// saved in `state_dir`. `session` identifies this run.
     pub(crate) fn new(
         net: Arc<dyn PeerNet>,
         identity: Identity,
@@ -202,7 +202,7 @@ impl KeyExchange {
     async fn forward(&self) {
         loop {
             self.outbox_wake.notified().await;
-            sleep(BATCH_DELAY).await;
+            sleep(KEY_BATCH_DELAY).await;
             // Right after startup there are no neighbors yet.
             while self.net.neighbors().is_empty() {
                 sleep(STARTUP_FETCH_INTERVAL).await;
@@ -241,7 +241,7 @@ impl KeyExchange {
             let interval = if started.elapsed() < STARTUP_PERIOD {
                 STARTUP_FETCH_INTERVAL
             } else {
-                FETCH_INTERVAL
+                KEY_FETCH_INTERVAL
             };
             let interval = interval.mul_f64(machine::rng().random_range(0.8..1.2));
             sleep(interval).await;

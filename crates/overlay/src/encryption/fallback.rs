@@ -33,7 +33,8 @@ struct Pause {
     incarnation: u64,
 }
 
-/// The tunnel pauses of this agent run, by peer.
+/// Tracks, by peer, the periods in which traffic falls back from WireGuard to plaintext, or must
+/// not do so. It is not persisted.
 #[derive(Debug, Default)]
 pub(crate) struct PauseTable(BTreeMap<NodeId, Pause>);
 
@@ -92,7 +93,7 @@ impl PauseTable {
         remaining
     }
 
-    /// Returns how much longer the tunnel to a peer stays paused.
+    /// Returns how much longer traffic to a peer is sent in plaintext instead of through WireGuard.
     pub(crate) fn remaining(&self, now: Duration, node: NodeId) -> Duration {
         let pause = self.0.get(&node).filter(|pause| pause.plaintext);
         pause.map_or(Duration::ZERO, |pause| pause.until.saturating_sub(now))

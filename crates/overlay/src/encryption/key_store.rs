@@ -25,7 +25,7 @@ pub(crate) struct KeyStore {
     own: Option<(NodeId, TunnelKey)>,
 }
 
-/// Returns the ordering key of a statement. The greatest one wins.
+/// Returns the value that orders a node's signed WireGuard keys by age. The greatest is the newest.
 fn sequence(statement: &TunnelKey) -> (u64, u32) {
     (statement.session, statement.version)
 }

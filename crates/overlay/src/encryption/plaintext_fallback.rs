@@ -20,7 +20,8 @@ use super::fallback::{MAX_PAUSE_DURATION, PauseTable};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The service that negotiates tunnel pauses with peers.
+/// The mesh service through which two nodes agree to pause a broken WireGuard tunnel and send
+/// plaintext for a while.
 pub(crate) struct PlaintextFallback {
     net: Arc<dyn PeerNet>,
     mode: EncryptionMode,
@@ -33,7 +34,7 @@ impl PlaintextFallback {
     /// The message kinds that this service handles.
     pub(crate) const KINDS: &'static [u16] = &[TunnelPause::KIND];
 
-    /// Creates the service with no paused tunnels.
+    /// Creates the service with no peer in plaintext fallback.
     pub(crate) fn new(net: Arc<dyn PeerNet>, mode: EncryptionMode) -> Arc<Self> {
         let (started, fallback, changed) = (Instant::now(), Mutex::default(), Notify::new());
         Arc::new(Self { net, mode, started, fallback, changed })
@@ -66,8 +67,8 @@ impl PlaintextFallback {
         due
     }
 
-    /// Agrees with a peer to pause the tunnel between them. Nothing changes if the peer does not
-    /// respond.
+    /// Agrees with a peer to send plaintext instead of using WireGuard for a while. Nothing changes
+    /// if the peer does not respond.
     pub(crate) async fn negotiate_pause(&self, node: NodeId) {
         let remaining = lock(&self.fallback).remaining(self.started.elapsed(), node);
         let remaining = if remaining.is_zero() { random_pause_duration() } else { remaining };

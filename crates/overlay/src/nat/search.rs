@@ -19,9 +19,10 @@ use crate::wireguard::EndpointGuesses;
 /// tried.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long each endpoint is tried: enough for two handshakes from each side.
-const ATTEMPT_DURATION: Duration = Duration::from_secs(12);
+const ENDPOINT_ATTEMPT_DURATION: Duration = Duration::from_secs(12);
 /// Initial interval between queries to neighbors for the endpoint of a peer behind NAT. Once a
-/// search has run for [`ATTEMPT_DURATION`], it slows down to one query per [`ATTEMPT_DURATION`].
+/// search has run for [`ENDPOINT_ATTEMPT_DURATION`], it slows down to one query per
+/// [`ENDPOINT_ATTEMPT_DURATION`].
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of endpoints reported by neighbors that are kept for a peer behind NAT.
 const MAX_REPORTED_ENDPOINTS: usize = 2;
@@ -75,10 +76,10 @@ impl EndpointSearch {
             let since = *peer.searching_since.get_or_insert(now);
             if now >= peer.next_query && to_query.len() < EndpointQuery::MAX_NODES {
                 peer.next_query = now
-                    + if now < since + ATTEMPT_DURATION {
+                    + if now < since + ENDPOINT_ATTEMPT_DURATION {
                         QUERY_INTERVAL / 2
                     } else {
-                        ATTEMPT_DURATION
+                        ENDPOINT_ATTEMPT_DURATION
                     };
                 to_query.push(*node);
             }
@@ -123,8 +124,8 @@ impl EndpointSearch {
             let mut addresses: Vec<_> = reached.iter().chain(&peer.reported).copied().collect();
             // Two sites may be routed to each other, yet reach the witnesses through NAT.
             addresses.extend(addresses.is_empty().then_some(own));
-            let attempt =
-                now.saturating_duration_since(since).as_secs() / ATTEMPT_DURATION.as_secs();
+            let attempt = now.saturating_duration_since(since).as_secs()
+                / ENDPOINT_ATTEMPT_DURATION.as_secs();
             let address =
                 if attempt == 3 { own } else { addresses[attempt as usize % addresses.len()] };
             Some((*node, Endpoint::Guess { address, received: peer.received }))
@@ -133,7 +134,8 @@ impl EndpointSearch {
     }
 }
 
-/// Validates an endpoint, because a witness may be malicious.
+/// Returns true if `address` is a plausible IPv4 endpoint for a peer behind NAT. The neighbor that
+/// reported it may be malicious.
 fn is_usable(address: SocketAddr) -> bool {
     let ip = address.ip();
     ip.is_ipv4()

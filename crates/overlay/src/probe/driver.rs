@@ -93,7 +93,8 @@ impl ProbeDriver {
         self.meter_demand.activate(IDLE_TIMEOUT);
     }
 
-    /// Returns the meter's results for the node with these overlay addresses.
+    /// Returns the packet loss and RTT that were measured for the web UI to the node with these
+    /// overlay addresses.
     pub fn path_stats(&self, addresses: &[IpAddr]) -> Option<PathStats> {
         let meter = &lock(&self.prober).meter;
         addresses.iter().find_map(|address| meter.stats(self.now(), *address))
@@ -104,7 +105,7 @@ impl ProbeDriver {
         lock(&self.prober).counters
     }
 
-    /// Returns the verdict on the path to each peer.
+    /// Returns the health of the path to each peer, according to the periodic probes.
     pub(crate) fn verdicts(&self) -> BTreeMap<NodeId, Verdict> {
         lock(&self.prober).periodic.verdicts().collect_tree()
     }
@@ -159,7 +160,7 @@ impl ProbeDriver {
         self.started.elapsed()
     }
 
-    /// Waits until a client is watching and the meter's next probes are due. Cancel-safe.
+    /// Waits until the web UI has a client and its next loss and RTT probes are due. Cancel-safe.
     async fn wait_for_meter(&self) {
         self.meter_demand.wait().await;
         let due = self.started + lock(&self.prober).meter.next_tick();

@@ -10,8 +10,8 @@ use std::time::Duration;
 /// the agent's regular probes may use six of those.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_PROBES_PER_TICK: usize = 16;
-/// Maximum number of peers that are measured. In a larger cluster, they are the ones that follow
-/// this node in the order of node IDs.
+/// Maximum number of peers whose packet loss and RTT are measured for the web UI. In a larger
+/// cluster, they are the ones that follow this node in the order of node IDs.
 pub const MAX_METERED_PEERS: usize = 32;
 
 /// Number of recent probes per peer over which loss is computed.
@@ -19,7 +19,8 @@ const WINDOW_SIZE: usize = 20;
 /// A probe counts as lost after this time or four RTTs, whichever is longer. A late reply still
 /// counts.
 const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
-/// The longest time that a probe stays in its peer's window, and can therefore get a late reply.
+/// The longest time that a probe stays among the recent ones from which loss is computed, and can
+/// therefore get a late reply.
 pub(super) const MAX_REPLY_DELAY: Duration = PROBE_INTERVAL
     .saturating_mul(((WINDOW_SIZE + 1) * MAX_METERED_PEERS / MAX_PROBES_PER_TICK) as u32);
 /// Number of consecutive lost probes after which a path counts as failing.
@@ -44,7 +45,7 @@ struct Probe {
     rtt: Option<Duration>,
 }
 
-/// The subscriber that measures packet loss and RTT for the web UI.
+/// Measures the packet loss and RTT to peers for the web UI.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     /// The most recent probes of each peer, oldest first.
@@ -55,7 +56,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    /// Returns when [`Self::tick`] is due, if a client is watching.
+    /// Returns when the next loss and RTT probes are due, provided that the web UI has a client.
     pub(super) fn next_tick(&self) -> Duration {
         self.last_tick.map_or(Duration::ZERO, |last| last + PROBE_INTERVAL)
     }
@@ -101,7 +102,7 @@ impl Meter {
         Some(PathStats { rtt, loss_percent: percent as u64, failing })
     }
 
-    /// Drops all results after a pause, because they are stale.
+    /// Drops all loss and RTT results if no probes were sent for a while, because they are stale.
     pub(super) fn expire(&mut self, now: Duration) {
         if !self.is_current(now) {
             *self = Self::default();

@@ -18,8 +18,8 @@ const MAX_PEERS_PER_TICK: usize = 2;
 /// Limit on the peers that are probed urgently in each tick, outside the round-robin order. If the
 /// paths to many peers break at once, verdicts on all of them must not take minutes.
 const MAX_URGENT_PEERS_PER_TICK: usize = 32;
-/// A healthy peer gets one large probe per this many small ones: in a small cluster, and in a
-/// larger one. A large probe costs as much as 15 small ones.
+/// Number of small probes per MTU-sized probe of a healthy peer, as `[small cluster, large
+/// cluster]`. A large probe costs as much as 15 small ones.
 const LARGE_PROBE_PERIODS: [u32; 2] = [8, 16];
 /// A probe without a reply within this time counts as lost.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -167,7 +167,8 @@ impl PeerState {
     }
 }
 
-/// The subscriber that probes all peers in turn, for as long as the agent runs.
+/// Schedules probes of all peers in turn for as long as the agent runs, and detects broken paths
+/// from the results.
 #[derive(Debug, Default)]
 pub(super) struct Periodic {
     peers: BTreeMap<NodeId, PeerState>,
@@ -327,12 +328,12 @@ impl Periodic {
         }
     }
 
-    /// Returns the verdict on a peer, or `None` if the peer is not probed.
+    /// Returns the health of the path to a peer, or `None` if the peer is not probed.
     pub(super) fn verdict(&self, node: NodeId) -> Option<Verdict> {
         self.peers.get(&node).map(PeerState::verdict)
     }
 
-    /// Returns the verdicts on all peers.
+    /// Returns the health of the path to each probed peer.
     pub(super) fn verdicts(&self) -> impl Iterator<Item = (NodeId, Verdict)> + '_ {
         self.peers.iter().map(|(node, entry)| (*node, entry.verdict()))
     }

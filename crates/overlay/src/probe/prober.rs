@@ -29,7 +29,7 @@ pub(super) struct ProbeRequest {
     pub(super) large: Option<u32>,
 }
 
-/// Packet counters since startup. The meter's probes are not counted.
+/// Probe packet counters since startup. Probes sent for the web UI are not counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Counters {
     /// Periodic probes sent, small and large.
@@ -63,7 +63,8 @@ struct PendingProbe {
     subscriber: Subscriber,
 }
 
-/// The state of the probe port. Call [`Self::tick`] about once per second.
+/// Schedules the UDP probes of the overlay, matches replies to them, and rate-limits replies to
+/// other nodes. Call [`Self::tick`] about once per second.
 #[derive(Debug, Default)]
 pub(super) struct Prober {
     pub(super) periodic: Periodic,
@@ -75,7 +76,8 @@ pub(super) struct Prober {
 }
 
 impl Prober {
-    /// Sets the peers of the periodic probes, and cancels the probes that no longer count.
+    /// Sets the peers of the periodic probes, and cancels pending probes whose replies are no
+    /// longer awaited, such as those to removed peers.
     pub(super) fn set_peers(&mut self, now: Duration, peers: BTreeMap<NodeId, Peer>) {
         self.periodic.set_peers(now, peers);
         self.pending.retain(|_, probe| match probe.subscriber {
@@ -115,7 +117,7 @@ impl Prober {
         requests
     }
 
-    /// Returns the meter's next probes to some of `peers`.
+    /// Returns the next probes that measure loss and RTT to some of `peers` for the web UI.
     pub(super) fn tick_meter(
         &mut self,
         now: Duration,
@@ -170,7 +172,8 @@ impl Prober {
         None
     }
 
-    /// Passes a reply to its subscriber. Returns false if it matches no pending probe.
+    /// Passes a probe reply to the component that requested the probe. Returns false if the reply
+    /// matches no pending probe.
     pub(super) fn record_reply(&mut self, now: Duration, from: IpAddr, nonce: u64) -> bool {
         let mut matching = self.pending.extract_if(nonce..=nonce, |_, it| it.address == from);
         let Some((_, probe)) = matching.next() else {

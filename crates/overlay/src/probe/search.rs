@@ -23,7 +23,7 @@ impl MtuSearch {
         Self { largest_passed: 0, smallest_dropped: mtu, probe_size: 0, replied: false }
     }
 
-    /// Starts the next step, and returns the size to probe.
+    /// Advances the binary search for the path MTU, and returns the packet size to probe.
     pub(super) fn next_size(&mut self) -> u32 {
         self.probe_size = match (self.largest_passed, self.path_mtu()) {
             (0, _) => MIN_PATH_MTU,

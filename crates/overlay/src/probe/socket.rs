@@ -93,7 +93,8 @@ pub(crate) fn port_index(nonce: u64) -> usize {
     (nonce % SOURCE_PORTS as u64) as usize
 }
 
-/// Prefers consecutive ports below an ephemeral one: XOR and CRC hashes spread those evenly.
+/// Opens [`SOURCE_PORTS`] send-only sockets. Prefers consecutive ports below an ephemeral one,
+/// because the XOR and CRC hashes of bonds and ECMP spread those evenly over the links.
 fn open_source_ports(family: Family) -> io::Result<Vec<UdpSocket>> {
     let first = open_sender(family, 0)?;
     let base = first.local_addr()?.port();

@@ -25,7 +25,7 @@ struct Detour {
     since_ms: u64,
 }
 
-/// The active detours, by peer.
+/// The peers whose traffic goes through a relay node instead of the direct path, with their relays.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Detours(BTreeMap<NodeId, Detour>);
 
@@ -51,7 +51,8 @@ impl Detours {
         self.0.get(&node).map(|detour| detour.via)
     }
 
-    /// Replaces the relays. Returns the peers whose path has changed.
+    /// Replaces all detours with `relays`, which maps a peer to the node that relays its traffic.
+    /// Returns the peers whose path has changed.
     pub(crate) fn update(&mut self, relays: &BTreeMap<NodeId, NodeId>, now_ms: u64) -> Vec<NodeId> {
         let ended = self.0.keys().filter(|node| !relays.contains_key(node));
         let moved = relays.keys().filter(|node| self.via(**node).as_ref() != relays.get(node));

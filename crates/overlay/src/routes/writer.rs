@@ -182,7 +182,7 @@ impl<'a> Follower<'a> {
         self.publish();
     }
 
-    /// Passes the table to the data plane, unless no ledger is known yet.
+    /// Passes the routes to other nodes to the data plane, unless no ledger is known yet.
     fn publish(&self) {
         let Some(ledger) = &self.ledger else { return };
         let (peers, has_unknown_peers) = {
@@ -215,8 +215,8 @@ fn readmit_rejoined_nodes(writer: &RouteWriter) {
     }
 }
 
-/// Waits until `not_before` has passed and the view has changed. Returns false if the channel is
-/// closed.
+/// Waits until `not_before` has passed and the mesh's view of the members has changed. Returns
+/// false if the channel is closed.
 async fn next_view<T>(views: &mut watch::Receiver<T>, not_before: Instant) -> bool {
     tokio::time::sleep_until(not_before.into()).await;
     views.changed().await.is_ok()

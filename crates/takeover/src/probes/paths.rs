@@ -54,7 +54,8 @@ pub(super) struct Targets {
 pub(super) type TargetCache = Mutex<Option<(Instant, Targets)>>;
 
 impl Targets {
-    /// Selects addresses that are reachable locally and that no network policy protects.
+    /// Selects the pod and gateway addresses for peers to probe: those that are reachable locally
+    /// and that no network policy protects.
     async fn select(agent: &dyn MeshAgent, found: &NodeSurvey) -> Self {
         let policy_pods = agent.status().policy.into_iter().flat_map(|policy| policy.pods);
         let protected = policy_pods.filter(|pod| pod.ingress.isolated || pod.ingress.restricted);
@@ -92,7 +93,8 @@ pub(super) struct ConnectResponse {
     targets: Vec<IpAddr>,
 }
 
-/// Limits another node's list to a few addresses of the pod CIDR.
+/// Filters the probe targets that a peer has sent: keeps at most [`MAX_TARGETS`] addresses, all in
+/// the pod CIDR.
 fn in_pod_cidr(agent: &dyn MeshAgent, addresses: &[IpAddr]) -> Vec<IpAddr> {
     let inside = |ip: &&IpAddr| agent.settings().ranges.iter().any(|range| range.contains(*ip));
     addresses.iter().filter(inside).take(MAX_TARGETS).copied().collect()
@@ -147,7 +149,8 @@ pub(crate) async fn probe(
     paths
 }
 
-/// Has one peer connect to this node's `targets`, and then connects to the peer's.
+/// Tests TCP connectivity with one peer in both directions: the peer connects to this node's
+/// `targets`, and then this node connects to the peer's.
 async fn exchange(
     agent: &dyn MeshAgent,
     mesh: &MeshHandle,

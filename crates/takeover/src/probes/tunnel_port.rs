@@ -35,7 +35,8 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(300);
 /// Delay before binding the tunnel port is retried. The kernel frees the port of a deleted VXLAN
 /// device asynchronously, as after an undo.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Size of the listening socket's buffer. The default size holds a round only without jumbo frames.
+/// Receive buffer size of the socket that tests the tunnel port. With jumbo frames, the default
+/// size does not hold one round of test datagrams.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const MAX_LISTED_PEERS: usize = 5;
 
@@ -98,7 +99,7 @@ pub(super) async fn send(
     Some(size)
 }
 
-/// The probe of one peer.
+/// A test of whether one peer's UDP datagrams reach this node's tunnel port.
 #[derive(Debug, Clone)]
 struct Probe {
     peer: NodeId,

@@ -150,8 +150,9 @@ fn addresses(block: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     (ends[0]..=ends[1]).map(|address| Ipv4Addr::from(address).into())
 }
 
-/// Returns the containers with addresses in `parts`, whose interfaces may not exist yet. Empty if
-/// Weave Net's agent does not respond.
+/// Returns the containers to which Weave Net has assigned addresses in `parts`, this node's share
+/// of the pod CIDR. Their interfaces may not exist yet. Empty if Weave Net's agent does not
+/// respond.
 pub(crate) fn pending_attachments(parts: &[IpNet]) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
     let owned = client::owned().unwrap_or_default().into_iter();
     let pods =
