@@ -81,7 +81,9 @@ impl Access {
             // With `None`, kube would fail if there is no system trust store, as in the image.
             config.root_cert = Some(Vec::new());
         }
-        let mut tls = config.rustls_client_config().map_err(|error| {
+        let tls = config.rustls_client_config();
+        let tls = tls.or_else(|error| without_ca_reloading(config.clone(), &error).ok_or(error));
+        let mut tls = tls.map_err(|error| {
             let kube::Error::RustlsTls(RustlsTlsError::AddRootCertificate(why)) = error else {
                 return error.to_string();
             };
@@ -124,6 +126,22 @@ impl Access {
             .with_layer(&config.base_uri_layer())
             .build())
     }
+}
+
+/// Builds the TLS configuration from a CA file that kube has rejected with `error`, and therefore
+/// cannot reload. Unlike other Kubernetes clients, kube fails on a certificate that contains a
+/// blank line or is commented out.
+fn without_ca_reloading(mut config: kube::Config, error: &kube::Error) -> Option<ClientConfig> {
+    let path = config.root_cert_file.take()?;
+    let roots = certificates(&std::fs::read(&path).ok()?).ok()?;
+    config.root_cert = Some(roots.iter().map(|root| root.to_vec()).collect());
+    let tls = config.rustls_client_config().ok()?;
+    tracing::warn!(
+        "{} is not strict PEM ({error}), so it will not be reloaded: restart the agent after a \
+         rotation of the cluster's CA",
+        path.display()
+    );
+    Some(tls)
 }
 
 /// Parses the value of `tls-server-name`.

@@ -159,6 +159,30 @@ async fn the_server_certificate_must_match_the_ca_and_the_name() {
     assert!(requests[3].contains("alert") || requests[3].contains("Alert"), "{}", requests[3]);
 }
 
+/// Returns the test CA with a blank line inside it, and after a commented-out certificate.
+fn edited_ca_bundles() -> [String; 2] {
+    let commented_out = format!("# {}\n{AUTHORITY}", SERVER.replace('\n', "\n# "));
+    [AUTHORITY.replace("-----END", "\n-----END"), commented_out]
+}
+
+#[tokio::test]
+async fn a_service_account_may_have_an_edited_ca_bundle() {
+    let (address, server) = serve(3);
+    let dir = TempDir::new();
+    let fetch_with = |bundle: &str| {
+        let mut pod = access(address);
+        pod.config.root_cert_file = Some(file(&dir, "ca.crt", bundle));
+        fetch_version(pod)
+    };
+    for bundle in edited_ca_bundles() {
+        assert_eq!(fetch_with(&bundle).await, Ok("v1.30.0".to_owned()));
+    }
+    let without_the_ca = format!("# {}\n{SERVER}", AUTHORITY.replace('\n', "\n# "));
+    let untrusted = fetch_with(&without_the_ca).await.unwrap_err();
+    assert!(untrusted.contains("invalid peer certificate"), "{untrusted}");
+    server.join().unwrap();
+}
+
 #[tokio::test]
 async fn a_kubeconfig_may_use_relative_paths_and_an_edited_ca_bundle() {
     let _already_installed = rustls::crypto::ring::default_provider().install_default();
@@ -173,8 +197,7 @@ async fn a_kubeconfig_may_use_relative_paths_and_an_edited_ca_bundle() {
          certificate-authority: ca.pem, tls-server-name: kubernetes}}}}]\n"
     );
     let path = file(&dir, "config", &text);
-    let commented_out = format!("# {}\n{AUTHORITY}", SERVER.replace('\n', "\n# "));
-    for bundle in [AUTHORITY.replace("-----END", "\n-----END"), commented_out] {
+    for bundle in edited_ca_bundles() {
         file(&dir, "ca.pem", &bundle);
         let access = crate::kubeconfig::read(&path).unwrap();
         assert!(access.identity.is_some());
