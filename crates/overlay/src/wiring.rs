@@ -146,7 +146,6 @@ impl Overlay {
             config.vxlan_port,
             publish_ports,
         ));
-        tasks.add(detour::run(detours.clone()));
 
         let writer = RouteWriter {
             config: config.clone(),
@@ -160,6 +159,8 @@ impl Overlay {
             publish: inputs.publish_routes,
         };
         tasks.add(writer::run(writer, detours.detours.subscribe()));
+        // Start after the route writer, so that the first probe round already knows the peers.
+        tasks.add(detour::run(detours.clone()));
 
         let kernel_checks = Arc::new(KernelChecker {
             me,
