@@ -65,9 +65,9 @@ if [ "$profile" = dist ]; then
     compiler=$(rustc -vV | sed -n 's/^commit-hash: //p')
     remap+=("$(rustc --print sysroot)/lib/rustlib/src/rust=/rustc/$compiler")
     plugin_flags=$(printf '"--remap-path-prefix=%s",' "${remap[@]}")
-    # Packed relocations save 0.6 MB. The linked C library must support them (glibc 2.36); with an
-    # older one the binaries would not start, which is checked below. Linkers that cannot pack arm64
-    # relocations print a warning and leave them unpacked.
+    # agent/build.rs packs relocations only in native builds. The linked C library must support them
+    # (glibc 2.36); with an older one the binaries would not start, which is checked below. Linkers
+    # that cannot pack arm64 relocations print a warning and leave them unpacked.
     agent_flags=$plugin_flags'"-Clink-arg=-Wl,-z,pack-relative-relocs"'
     # Added to the flags of .cargo/config.toml, for these builds only.
     rustflags_key() { echo "target.'cfg(all(target_os = \"linux\", target_env = \"$1\"))'.rustflags"; }
@@ -76,13 +76,8 @@ fi
 
 for triple in "${triples[@]}"; do
     built=target/$triple/$profile
-    subcommand=(build) link=()
-    # Folding identical functions saves 0.2 MB. It needs lld, which Rust uses for this target.
-    if [ "$profile $triple $host" = "dist x86_64-unknown-linux-gnu x86_64-unknown-linux-gnu" ]; then
-        subcommand=(rustc) link=(-- "-Clink-arg=-Wl,--icf=all")
-    fi
-    cargo "${subcommand[@]}" --locked --profile "$profile" --target "$triple" "${flags[@]}" \
-        "${packages[@]}" --bin agent "${link[@]}"
+    cargo build --locked --profile "$profile" --target "$triple" "${flags[@]}" \
+        "${packages[@]}" --bin agent
     CARGO_BUILD_TARGET=$triple bash cni-shim/build.sh "$profile" "$built/weft" "${flags[@]}"
     [ "$triple" != "$host" ] || "$built/agent" --version
     args+=(--bin-dir "$built")
