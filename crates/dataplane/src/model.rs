@@ -111,9 +111,9 @@ pub struct Nexthop {
 /// Start of the displayed text of [`Op::DelDefault`], which the device name follows.
 pub(crate) const DEL_DEFAULT_PREFIX: &str = "delete default route from ";
 
-/// The address that [`Op::AddPlaceholder`] assigns to a pod's veth, so that a DHCP client's address
-/// is not the last one when it is deleted. It is a loopback address, so it is already local on
-/// every host.
+/// The address that a pod's host-side veth gets before the agent deletes a DHCP client's address
+/// from it. Without any IPv4 address left, the kernel would delete the pod's route. A loopback
+/// address is used, because it is already local on every host.
 pub(crate) const PLACEHOLDER_ADDR: Ipv4Addr = Ipv4Addr::new(127, 117, 0, 1);
 
 /// Identifies a route by destination and metric.

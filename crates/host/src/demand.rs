@@ -16,7 +16,7 @@ pub struct Demand {
 }
 
 impl Demand {
-    /// Records a web UI client's request, which keeps this flag active for `duration` from now.
+    /// Marks the web UI as in use for the next `duration`, and wakes the task that feeds it.
     pub fn activate(&self, duration: Duration) {
         let before = lock(&self.until).replace(Instant::now() + duration);
         if before.is_none_or(|until| until <= Instant::now()) {
@@ -24,12 +24,12 @@ impl Demand {
         }
     }
 
-    /// Returns true if a web UI client's last request still keeps this flag active.
+    /// Returns true while the web UI is in use.
     pub fn is_active(&self) -> bool {
         lock(&self.until).is_some_and(|until| Instant::now() < until)
     }
 
-    /// Waits until a web UI client's request has made this flag active. Cancel-safe.
+    /// Waits until the web UI is in use. Cancel-safe.
     pub async fn wait(&self) {
         while !self.is_active() {
             self.activated.notified().await;

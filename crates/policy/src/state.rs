@@ -157,8 +157,8 @@ pub struct Chain {
     pub default_action: Action,
 }
 
-/// A class of connections, such as ingress or egress, for which a pod address has its own policy
-/// chain.
+/// Selects one of a pod address's four policy chains: ingress and egress, each for ordinary
+/// connections and for those to which only ClusterNetworkPolicies apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
     /// Connections from other addresses.

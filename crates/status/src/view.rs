@@ -117,7 +117,7 @@ impl View {
     }
 }
 
-/// A segment of a hint.
+/// A piece of a condition's advice to the operator: either prose, or a command to run.
 #[derive(Debug, PartialEq, Eq)]
 enum HintPart {
     Text(String),

@@ -18,8 +18,8 @@ const SLOW_DIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum delay before the first attempt to dial a target (a configured peer address).
 const MAX_INITIAL_DELAY: Duration = Duration::from_secs(60);
 
-/// Returns the delay before the first attempt to dial one of `targets` configured peer addresses.
-/// `random`, in 0..1, selects its position in the sequence.
+/// Returns the delay before the first attempt to dial a configured peer address. The addresses,
+/// `targets` in number, are staggered: `random` is 0 for the earliest and 1 for the latest.
 ///
 /// A few targets of a long list are enough to learn about all other nodes, which then need no
 /// connection. If 100 nodes started together and dialed all targets at once, slow machines would be

@@ -35,7 +35,7 @@ impl Rule {
         status.equals(REG, &IPS_SEEN_REPLY.to_ne_bytes())
     }
 
-    /// Matches packets in the reply direction, or in the original direction.
+    /// Matches packets in conntrack's reply direction if `reply` is true, else in the original one.
     pub fn in_direction(self, reply: bool) -> Self {
         self.load_ct(NFT_CT_DIRECTION).equals(REG, &[u8::from(reply)])
     }

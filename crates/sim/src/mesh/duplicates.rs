@@ -68,8 +68,8 @@ impl SimMesh {
         }
     }
 
-    /// Looks for another, unconnected machine with the peer's identity, like
-    /// `handshake::find_other_holder`.
+    /// Detects a cloned node: dials the peer's known addresses, and returns the connection if
+    /// another machine answers with the same identity. Mirrors `handshake::find_other_holder`.
     async fn find_other_holder(self: &Arc<Self>, peer: &Hello, from: IpAddr) -> Option<Conn> {
         let known = lock(&self.gossip.records).get(peer.node).map(|record| record.incarnation);
         let dead =
