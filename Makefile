@@ -15,6 +15,7 @@
 #   make bench-datapath           pod-to-pod traffic, compared with other ways to connect two nodes
 #   make bench-detach             CNI DEL of a pod that has had traffic, with and without an API server
 #   make bench-check [RENEW=1]    check for performance regressions against the baseline
+#   make bench-compare FROM=v0.1.0   CNI ADD and pod-to-pod traffic, compared with that version
 #   make bench-ui                 overhead of the web UI and of listing flows
 #   make bench-policy             overhead of 10,000 network policies over 10,000 pods
 #   make bench-scale [ARGS="mesh --nodes 10,100"]   scale to 5,000 nodes; results in docs/scale/
@@ -76,7 +77,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: pictures bench-ui release-check test-kernels test-quick build-tests bpf bpf-check
+.PHONY: pictures bench-compare bench-ui release-check test-kernels test-quick build-tests bpf bpf-check
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -240,6 +241,16 @@ bench:
 WITHOUT_AGENTS := $(filter mesh kernel quic plots,$(ARGS))
 AS_SHIPPED := attach check $(if $(WITHOUT_AGENTS),$(if $(filter agents living,$(ARGS)),scale),scale)
 $(AS_SHIPPED:%=bench-%): export WEFT_BIN_DIR := $(CURDIR)/target/$(TRIPLE)/dist
+
+# Both versions are built by the same script, so that only their sources differ.
+# They share the cache of the upgrade tests, whose binaries have overflow checks.
+bench-compare: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := true
+bench-compare:
+	@bash tests/setup.sh test
+	@$(MAKE) --no-print-directory build
+	@previous=$$(bash tests/upgrade/previous $(FROM)) && \
+	    current=$$(bash tests/upgrade/previous $(or $(TO),HEAD)) && set -x && \
+	    $(SUDO) env WEFT_PREVIOUS_BIN_DIR=$$previous WEFT_BIN_DIR=$$current $(BIN)/bench compare
 
 bench-%:
 	@bash tests/setup.sh $(if $(filter check,$*),bench,test)

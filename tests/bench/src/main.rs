@@ -7,6 +7,7 @@
 mod allocations;
 mod attach;
 mod check;
+mod compare;
 mod compile;
 mod datapath;
 mod detach;
@@ -20,9 +21,10 @@ use anyhow::{Result, bail};
 
 const USAGE: &str =
     "\
-usage: bench attach|check|compile|datapath|detach|hot-path|meshes|packets|scale [ARGUMENT]...
+usage: bench attach|check|compare|compile|datapath|detach|hot-path|meshes|packets|scale [ARGUMENT]...
   attach                          ADD and DEL latency, compared with raw netlink and the reference plugins
   check                           compare `attach`, `datapath` and hot path results with the baseline
+  compare                         ADD, latency and throughput, compared with an earlier version
   compile [PODS] [POLICIES]       time and memory of the policy compiler
   datapath                        pod-to-pod latency and throughput, compared with other network setups
   detach                          DEL of a pod that has had traffic, with and without an API server
@@ -43,6 +45,7 @@ fn main() -> Result<ExitCode> {
     match name.as_deref() {
         Some("attach") => attach::run(),
         Some("check") => return check::run(),
+        Some("compare") => compare::run(),
         Some("compile") => compile::run(&rest),
         Some("datapath") => datapath::run(),
         Some("detach") => detach::run(),

@@ -3,8 +3,8 @@
 //! VXLAN. The last two run both with masquerading (and therefore conntrack), as in real clusters,
 //! and without it. `ROUNDS` sets the number of rounds, 21 by default.
 
-mod load;
-mod setups;
+pub(crate) mod load;
+pub(crate) mod setups;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;

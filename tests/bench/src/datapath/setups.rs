@@ -34,7 +34,7 @@ pub(crate) struct Setup {
     /// Path between pods on different nodes.
     pub(crate) cross_node: Path,
     /// Removed on drop.
-    _cluster: Cluster,
+    pub(crate) cluster: Cluster,
 }
 
 /// Sets up the underlay without pods, which is the upper bound for any overlay's performance.
@@ -45,13 +45,18 @@ pub(crate) fn underlay() -> Result<Setup> {
         to: cluster.node(2).netns(),
         address: cluster.node(2).plan.address,
     };
-    Ok(Setup { name: UNDERLAY, same_node: None, cross_node, _cluster: cluster })
+    Ok(Setup { name: UNDERLAY, same_node: None, cross_node, cluster })
 }
 
 /// Sets up weft with the real agents and plugin.
 pub(crate) fn weft(name: &'static str, fast_path: bool) -> Result<Setup> {
     let mode = if fast_path { "auto" } else { "off" };
     let cluster = Cluster::builder().nodes(2).env("FAST_PATH", mode).start()?;
+    weft_on(name, cluster, fast_path)
+}
+
+/// Attaches the pods of a setup to a running cluster of two nodes.
+pub(crate) fn weft_on(name: &'static str, cluster: Cluster, fast_path: bool) -> Result<Setup> {
     let pods = cluster.add_pods_on(&[1, 1, 2])?;
     cluster.assert_reachable(&pods)?;
     for node in cluster.nodes().iter().filter(|_| fast_path) {
@@ -67,7 +72,7 @@ pub(crate) fn weft(name: &'static str, fast_path: bool) -> Result<Setup> {
         to: pods[to].netns(),
         address: pods[to].address(),
     };
-    Ok(Setup { name, same_node: Some(path(1)), cross_node: path(2), _cluster: cluster })
+    Ok(Setup { name, same_node: Some(path(1)), cross_node: path(2), cluster })
 }
 
 /// Whether egress traffic is masqueraded, as in every real cluster. Masquerading makes conntrack
@@ -107,7 +112,7 @@ pub(crate) fn bridged(name: &'static str, egress: Egress) -> Result<Setup> {
         Ok(netns)
     };
     let (same_node, cross_node) = paths(pod)?;
-    Ok(Setup { name, same_node: Some(same_node), cross_node, _cluster: cluster })
+    Ok(Setup { name, same_node: Some(same_node), cross_node, cluster })
 }
 
 /// Imitates Calico: no bridge, a route to each pod's veth, and the same tunnel as in `bridged`.
@@ -136,7 +141,7 @@ pub(crate) fn routed(name: &'static str, egress: Egress) -> Result<Setup> {
         Ok(netns)
     };
     let (same_node, cross_node) = paths(pod)?;
-    Ok(Setup { name, same_node: Some(same_node), cross_node, _cluster: cluster })
+    Ok(Setup { name, same_node: Some(same_node), cross_node, cluster })
 }
 
 /// Returns the paths from a pod on node 1 to another pod on node 1 and to a pod on node 2. `pod`
