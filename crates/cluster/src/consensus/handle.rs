@@ -1,4 +1,7 @@
 //! The public interface of consensus for the rest of the agent.
+//!
+//! The large futures are boxed. The body of an `async fn` is compiled into every crate that awaits
+//! it, which would put several copies of the Raft code into the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -6,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weft_host::collections::CollectTree;
@@ -33,41 +37,45 @@ pub struct Consensus;
 impl Consensus {
     /// Opens the consensus store and starts the consensus tasks. The caller must register the
     /// returned service with the mesh for [`super::KINDS`].
-    pub async fn start(
+    pub fn start(
         config: ConsensusConfig,
         net: Arc<dyn PeerNet>,
-    ) -> Result<(ConsensusHandle, Arc<dyn Service>), ConsensusError> {
-        let (heads, queue) = mpsc::channel(sync::HEAD_QUEUE_CAPACITY);
-        let core = Arc::new(Core::load(config, net, heads).await?);
-        let mut tasks = JoinSet::new();
-        machine::spawn_in(&mut tasks, watch_view(core.clone()));
-        machine::spawn_in(&mut tasks, sync::follow_ledger(core.clone(), queue));
-        machine::spawn_in(&mut tasks, sync::announce_heads(core.clone()));
-        machine::spawn_in(&mut tasks, bootstrapper::run_bootstrap(core.clone()));
-        machine::spawn_in(&mut tasks, bootstrapper::join(core.clone()));
-        machine::spawn_in(&mut tasks, driver::run_leader_loop(core.clone()));
-        machine::spawn_in(&mut tasks, core.clone().track_quarantines());
-        let service: Arc<dyn Service> = Arc::new(ConsensusService(core.clone()));
-        Ok((ConsensusHandle { core, tasks: Arc::new(Mutex::new(Some(tasks))) }, service))
+    ) -> BoxFuture<'static, Result<(ConsensusHandle, Arc<dyn Service>), ConsensusError>> {
+        Box::pin(async move {
+            let (heads, queue) = mpsc::channel(sync::HEAD_QUEUE_CAPACITY);
+            let core = Arc::new(Core::load(config, net, heads).await?);
+            let mut tasks = JoinSet::new();
+            machine::spawn_in(&mut tasks, watch_view(core.clone()));
+            machine::spawn_in(&mut tasks, sync::follow_ledger(core.clone(), queue));
+            machine::spawn_in(&mut tasks, sync::announce_heads(core.clone()));
+            machine::spawn_in(&mut tasks, bootstrapper::run_bootstrap(core.clone()));
+            machine::spawn_in(&mut tasks, bootstrapper::join(core.clone()));
+            machine::spawn_in(&mut tasks, driver::run_leader_loop(core.clone()));
+            machine::spawn_in(&mut tasks, core.clone().track_quarantines());
+            let service: Arc<dyn Service> = Arc::new(ConsensusService(core.clone()));
+            Ok((ConsensusHandle { core, tasks: Arc::new(Mutex::new(Some(tasks))) }, service))
+        })
     }
 
     /// Returns the cluster ID of the ledger that an earlier run stored in `state_dir`. Call it only
     /// before [`Self::start`], because the store cannot be open twice.
-    pub async fn stored_cluster(
+    pub fn stored_cluster(
         state_dir: &Path,
         me: NodeId,
-    ) -> Result<Option<ClusterId>, ConsensusError> {
-        let replica = Replica::load(open(state_dir, me).await?).await?;
-        Ok(replica.head().cluster)
+    ) -> BoxFuture<'_, Result<Option<ClusterId>, ConsensusError>> {
+        Box::pin(async move {
+            let replica = Replica::load(open(state_dir, me).await?).await?;
+            Ok(replica.head().cluster)
+        })
     }
 
     /// Reads the ledger stored in `state_dir`. Like [`Self::stored_cluster`], call it only before
     /// [`Self::start`].
-    pub async fn stored_ledger(
+    pub fn stored_ledger(
         state_dir: &Path,
         me: NodeId,
-    ) -> Result<Arc<Ledger>, ConsensusError> {
-        Ok(Replica::load(open(state_dir, me).await?).await?.ledger())
+    ) -> BoxFuture<'_, Result<Arc<Ledger>, ConsensusError>> {
+        Box::pin(async move { Ok(Replica::load(open(state_dir, me).await?).await?.ledger()) })
     }
 }
 
@@ -99,13 +107,13 @@ impl ConsensusHandle {
 
     /// Like [`Self::propose`], but with the given request ID, so that the caller can retry after an
     /// error.
-    pub async fn propose_as(
+    pub fn propose_as(
         &self,
         request: RequestId,
         op: Op,
         timeout: Duration,
-    ) -> Result<(u64, Outcome), ProposeError> {
-        self.core.propose(request, op, timeout).await
+    ) -> BoxFuture<'_, Result<(u64, Outcome), ProposeError>> {
+        Box::pin(self.core.propose(request, op, timeout))
     }
 
     /// Returns a new request ID for [`Self::propose_as`].
@@ -166,13 +174,13 @@ impl ConsensusHandle {
     /// the lost voters will stay down or return with an empty state directory. Fails while there is
     /// a quorum.
     pub async fn recover(&self) -> Result<u64, RecoverError> {
-        self.core.recover(0).await
+        self.recover_at(0).await
     }
 
     /// Like [`Self::recover`], for a survivor chosen by [`weft_kube::recovery`]. The ledger
     /// continues at `position` or later.
-    pub async fn recover_at(&self, position: u64) -> Result<u64, RecoverError> {
-        self.core.recover(position).await
+    pub fn recover_at(&self, position: u64) -> BoxFuture<'_, Result<u64, RecoverError>> {
+        Box::pin(self.core.recover(position))
     }
 
     /// Suspends or resumes this node's participation in consensus. A suspended node neither votes
