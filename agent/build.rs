@@ -4,7 +4,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Most of the agent's resident memory is its own binary, and these options make that smaller.
+/// Most of the agent's resident memory is its own binary, and these options reduce that part.
 const OPTIONAL_LINK_ARGS: [&str; 2] = [
     // Compresses the relocation table, which is read in full at startup. Needs glibc 2.36.
     "-Wl,-z,pack-relative-relocs",
@@ -14,9 +14,12 @@ const OPTIONAL_LINK_ARGS: [&str; 2] = [
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    set_commit();
+    println!("cargo:rerun-if-changed=cold-code.ld");
+    let manifest_dir = env::var("CARGO_MANIFEST_DIR").unwrap_or_default();
+    set_commit(&manifest_dir);
     if env::var("HOST") == env::var("TARGET") {
-        for argument in OPTIONAL_LINK_ARGS {
+        let linker_script = format!("-T{manifest_dir}/cold-code.ld");
+        for argument in OPTIONAL_LINK_ARGS.into_iter().chain([linker_script.as_str()]) {
             if links_and_runs(argument).unwrap_or(false) {
                 println!("cargo:rustc-link-arg-bins={argument}");
             }
@@ -26,10 +29,9 @@ fn main() {
 
 /// Sets `WEFT_COMMIT` for `cargo install --git`, which reveals the checked-out commit only in the
 /// name of the build directory. Other builds set `WEFT_COMMIT` themselves, or have no commit.
-fn set_commit() {
-    let manifest_dir = env::var("CARGO_MANIFEST_DIR").unwrap_or_default();
+fn set_commit(manifest_dir: &str) {
     // …/git/checkouts/weft-0123456789abcdef/0123abc/agent
-    let parts: Vec<_> = Path::new(&manifest_dir).iter().filter_map(|part| part.to_str()).collect();
+    let parts: Vec<_> = Path::new(manifest_dir).iter().filter_map(|part| part.to_str()).collect();
     if let [.., "git", "checkouts", _, commit, "agent"] = parts.as_slice() {
         println!("cargo:rustc-env=WEFT_COMMIT={commit}");
     }

@@ -1,0 +1,24 @@
+/*
+ * Groups the functions that an idle agent does not run, by patterns in their symbol names.
+ *
+ * On a page fault, Linux maps at least 64 KiB of the binary (fault-around). Unused functions
+ * therefore become resident if they lie between used ones. A wrong or outdated pattern only costs
+ * memory.
+ */
+SECTIONS {
+    .text.cold : {
+        *(.text.unlikely.*)
+        /* YAML and kubeconfig parsing */
+        *(.text.*serde_saphyr* .text.*granit_parser* .text.*annotate_snippets* .text.*encoding_rs*)
+        *(.text.*file_config*)
+        /* kube's authentication plugins, which weft does not support */
+        *(.text.*regex* .text.*aho_corasick* .text.*jsonpath_rust* .text.*4pest* .text.*pest..*)
+        /* Commands, migration and diagnostics */
+        *(.text.*weft_lab*)
+        *(.text.*weft_cli*)
+        *(.text.*flate2* .text.*miniz_oxide*)
+        *(.text.*weft_takeover*)
+        *(.text.*weft_diagnose*)
+        *(.text.*core..fmt..Debug*)
+    }
+} INSERT AFTER .text;
