@@ -34,13 +34,16 @@ use weft_mesh::net::{Liveness, PeerNet, Service};
 /// Entry point for starting consensus.
 pub struct Consensus;
 
+/// A running consensus: its handle, and the service that answers other nodes' requests.
+type HandleAndService = (ConsensusHandle, Arc<dyn Service>);
+
 impl Consensus {
     /// Opens the consensus store and starts the consensus tasks. The caller must register the
     /// returned service with the mesh for [`super::KINDS`].
     pub fn start(
         config: ConsensusConfig,
         net: Arc<dyn PeerNet>,
-    ) -> BoxFuture<'static, Result<(ConsensusHandle, Arc<dyn Service>), ConsensusError>> {
+    ) -> BoxFuture<'static, Result<HandleAndService, ConsensusError>> {
         Box::pin(async move {
             let (heads, queue) = mpsc::channel(sync::HEAD_QUEUE_CAPACITY);
             let core = Arc::new(Core::load(config, net, heads).await?);
