@@ -18,30 +18,77 @@ use crate::handles::Controller;
 /// Interval between checks for changed Nodes. An autoscaler gives a machine only five seconds of
 /// notice.
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between recomputations of the Raft voters and the members that would become voters
-/// next. Each one iterates over all members.
-const VOTER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of potential future voters whose Nodes are checked for a planned removal, in addition to
 /// the voters' Nodes.
 const CANDIDATE_COUNT: usize = 3;
 /// How long a member gets no Raft vote back after its Node was last marked for possible removal,
 /// because it may soon be marked again.
 const REMOVAL_COOLDOWN: Duration = Duration::from_secs(300);
+/// Maximum number of Nodes per poll that are read although their members are neither voters nor
+/// candidates. During a rolling replacement, every Node in the cluster may be marked.
+const MAX_BACKGROUND_READS_PER_POLL: usize = 1;
 
-/// Tracks whether the Nodes of some members are about to be removed, for example by an autoscaler,
-/// and when each was last marked for possible removal.
+/// The result of the latest read of a member's Node.
+#[derive(Debug)]
+struct TrackedNode {
+    status: RemovalStatus,
+    read_at: Instant,
+    /// When the Node was last seen with a mark for removal.
+    marked_at: Option<Instant>,
+    /// Whether the Node has changed since it was read.
+    is_stale: bool,
+}
+
+impl TrackedNode {
+    /// Returns the member's expected lifetime, or `None` if nothing suggests that it will leave.
+    fn reduced_lifetime(&self, now: Instant) -> Option<NodeLifetime> {
+        let in_cooldown = |at: &Instant| now.saturating_duration_since(*at) < REMOVAL_COOLDOWN;
+        match self.status {
+            RemovalStatus::Imminent => Some(NodeLifetime::Leaving),
+            RemovalStatus::Possible => Some(NodeLifetime::MayLeave),
+            RemovalStatus::NotPlanned => {
+                self.marked_at.filter(in_cooldown).map(|_| NodeLifetime::MayLeave)
+            }
+        }
+    }
+}
+
+/// Tracks whether the Nodes of some members are about to be removed, for example by an autoscaler.
 #[derive(Debug, Default)]
-struct RemovalTracker(BTreeMap<NodeId, (RemovalStatus, Option<Instant>)>);
+struct RemovalTracker(BTreeMap<NodeId, TrackedNode>);
 
 impl RemovalTracker {
     /// Records the status of a member's Node, or `None` if it has no Node.
     fn record(&mut self, node: NodeId, status: Option<RemovalStatus>, now: Instant) {
         let status = status.unwrap_or(RemovalStatus::Possible);
-        let before = self.0.get(&node).and_then(|(_, flagged)| *flagged);
-        self.0.insert(
-            node,
-            (status, if status == RemovalStatus::NotPlanned { before } else { Some(now) }),
-        );
+        let before = self.0.get(&node).and_then(|tracked| tracked.marked_at);
+        let marked_at = if status == RemovalStatus::NotPlanned { before } else { Some(now) };
+        self.0.insert(node, TrackedNode { status, read_at: now, marked_at, is_stale: false });
+    }
+
+    /// Returns the members whose Nodes must be read now. `electorate` lists the voters and the next
+    /// candidates. `has_changed` says whether a member's Node has changed since the last call, and
+    /// returns `None` for a node that has left the cluster.
+    ///
+    /// A marked member stays tracked after it leaves the electorate. Otherwise it would look
+    /// unmarked, and would get its vote back.
+    fn plan_reads(
+        &mut self,
+        electorate: &[NodeId],
+        has_changed: impl Fn(NodeId) -> Option<bool>,
+        now: Instant,
+    ) -> Vec<NodeId> {
+        self.0.retain(|node, tracked| {
+            let Some(changed) = has_changed(*node) else { return false };
+            tracked.is_stale |= changed;
+            electorate.contains(node) || tracked.reduced_lifetime(now).is_some()
+        });
+        let urgent = electorate.iter().filter(|node| self.0.get(node).is_none_or(|it| it.is_stale));
+        let mut others: Vec<_> =
+            self.0.iter().filter(|(node, it)| it.is_stale && !electorate.contains(node)).collect();
+        others.sort_unstable_by_key(|(_, tracked)| tracked.read_at);
+        let others = others.into_iter().map(|(node, _)| node).take(MAX_BACKGROUND_READS_PER_POLL);
+        urgent.chain(others).copied().collect()
     }
 
     /// Returns the expected lifetime of each member. Members without an entry are assumed to stay.
@@ -52,18 +99,9 @@ impl RemovalTracker {
     ) -> BTreeMap<NodeId, NodeLifetime> {
         let mut lifetimes: BTreeMap<_, _> =
             control_plane.iter().map(|node| (*node, NodeLifetime::LongLived)).collect_tree();
-        for (node, (status, flagged)) in &self.0 {
-            let flagged =
-                flagged.is_some_and(|at| now.saturating_duration_since(at) < REMOVAL_COOLDOWN);
-            match status {
-                RemovalStatus::Imminent => drop(lifetimes.insert(*node, NodeLifetime::Leaving)),
-                RemovalStatus::Possible => drop(lifetimes.insert(*node, NodeLifetime::MayLeave)),
-                RemovalStatus::NotPlanned if flagged => {
-                    lifetimes.insert(*node, NodeLifetime::MayLeave);
-                }
-                RemovalStatus::NotPlanned => {}
-            }
-        }
+        lifetimes.extend(
+            self.0.iter().filter_map(|(node, it)| Some((*node, it.reduced_lifetime(now)?))),
+        );
         lifetimes
     }
 }
@@ -72,28 +110,21 @@ impl RemovalTracker {
 /// exist. Runs for as long as this node is a voter.
 pub(crate) async fn watch(controller: &Arc<Controller>, ctx: &KubeContext, nodes: &Mutex<Nodes>) {
     let mut tracker = RemovalTracker::default();
-    let (mut electorate, mut found_at) = (Vec::new(), None::<Instant>);
     loop {
         tokio::time::sleep(NODE_POLL_INTERVAL).await;
         if !controller.consensus.is_leader() || !lock(nodes).complete {
-            (tracker, found_at) = (RemovalTracker::default(), None);
+            tracker = RemovalTracker::default();
             continue;
         }
-        let now = Instant::now();
-        if found_at.is_none_or(|at| now.saturating_duration_since(at) >= VOTER_REFRESH_INTERVAL) {
-            (electorate, found_at) =
-                (controller.consensus.voters_and_candidates(CANDIDATE_COUNT), Some(now));
-            tracker.0.retain(|node, _| electorate.contains(node));
-        }
+        let electorate = controller.consensus.voters_and_candidates(CANDIDATE_COUNT);
         let ledger = controller.consensus.ledger();
-        let members =
-            electorate.iter().filter_map(|node| Some((*node, &ledger.member(*node)?.name)));
+        let name_of = |node| ledger.member(node).map(|member| &member.name);
         let (due, control_plane) = {
             let mut nodes = lock(nodes);
-            let due = members.filter(|(node, name)| {
-                nodes.changed.contains(*name) || !tracker.0.contains_key(node)
-            });
-            let due: Vec<(NodeId, String)> = due.map(|(node, name)| (node, name.clone())).collect();
+            let has_changed = |node| name_of(node).map(|name| nodes.changed.contains(name));
+            let due = tracker.plan_reads(&electorate, has_changed, Instant::now());
+            let due: Vec<(NodeId, String)> =
+                due.into_iter().filter_map(|node| Some((node, name_of(node)?.clone()))).collect();
             nodes.changed.clear();
             let control_plane =
                 nodes.control_plane.iter().filter_map(|name| ledger.node_by_name(name));
@@ -106,10 +137,8 @@ pub(crate) async fn watch(controller: &Arc<Controller>, ctx: &KubeContext, nodes
         for (node, name, status) in results.await {
             match status {
                 Ok(status) => tracker.record(node, status, Instant::now()),
-                Err(e) => {
-                    tracing::debug!(name, "cannot query the member's Node: {e}");
-                    lock(nodes).changed.insert(name);
-                }
+                // The next poll tries again.
+                Err(e) => tracing::debug!(name, "cannot query the member's Node: {e}"),
             }
         }
         controller.consensus.set_lifetimes(tracker.lifetimes(&control_plane, Instant::now()));
@@ -119,6 +148,49 @@ pub(crate) async fn watch(controller: &Arc<Controller>, ctx: &KubeContext, nodes
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MEMBERS: [NodeId; 3] = [NodeId([1; 16]), NodeId([2; 16]), NodeId([3; 16])];
+
+    #[test]
+    fn a_marked_member_stays_tracked_after_it_loses_its_vote() {
+        let start = Instant::now();
+        let later = start + 2 * REMOVAL_COOLDOWN;
+        let [tainted, cordoned, unmarked] = MEMBERS;
+        let mut tracker = RemovalTracker::default();
+        assert_eq!(tracker.plan_reads(&MEMBERS, |_| Some(false), start), MEMBERS);
+        tracker.record(tainted, Some(RemovalStatus::Imminent), start);
+        tracker.record(cordoned, Some(RemovalStatus::Possible), start);
+        tracker.record(unmarked, Some(RemovalStatus::NotPlanned), start);
+
+        assert!(tracker.plan_reads(&[], |_| Some(false), later).is_empty());
+        assert_eq!(
+            tracker.lifetimes(&BTreeSet::new(), later),
+            BTreeMap::from([(tainted, NodeLifetime::Leaving), (cordoned, NodeLifetime::MayLeave)])
+        );
+        assert_eq!(tracker.plan_reads(&MEMBERS, |_| Some(false), later), [unmarked]);
+        tracker.plan_reads(&[], |_| None, later);
+        assert!(tracker.0.is_empty(), "nodes that left the cluster are dropped");
+    }
+
+    #[test]
+    fn changed_nodes_outside_the_electorate_are_read_in_turn() {
+        let start = Instant::now();
+        let later = start + NODE_POLL_INTERVAL;
+        let [voter, ..] = MEMBERS;
+        let mut tracker = RemovalTracker::default();
+        for node in MEMBERS {
+            tracker.record(node, Some(RemovalStatus::Possible), start);
+        }
+        let first = tracker.plan_reads(&[voter], |_| Some(true), later);
+        assert_eq!((first.len(), first[0]), (2, voter));
+        let retried = tracker.plan_reads(&[voter], |_| Some(false), later);
+        assert_eq!(retried, first, "failed reads are repeated");
+        for node in &first {
+            tracker.record(*node, Some(RemovalStatus::NotPlanned), later);
+        }
+        let second = tracker.plan_reads(&[voter], |node| Some(node == first[1]), later);
+        assert!(second.len() == 1 && !first.contains(&second[0]), "the oldest result goes first");
+    }
 
     #[test]
     fn a_removal_candidate_stays_flagged_during_the_cooldown() {
