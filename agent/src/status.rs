@@ -253,7 +253,8 @@ impl MeshAgent for StatusReporter {
     }
 
     fn tunnel_verified(&self, peer: NodeId) -> bool {
-        self.probes.verify_tunnel(peer)
+        // Until the WireGuard tunnel works, probes may travel over the previous network.
+        !self.monitor.lacks_required_tunnel(peer) && self.probes.verify_tunnel(peer)
     }
 }
 

@@ -145,6 +145,7 @@ pub(crate) async fn wire(
         regained_address: kubernetes.clone().map(|context| -> RegainedAddress {
             Box::new(move |used, present| context.regained_address(used, present))
         }),
+        is_migrating: previous_cni.is_some(),
         publish_routes: Box::new(move |routes| publisher.set_routes(routes)),
     };
     let overlay = Overlay::new(inputs, &mut tasks);

@@ -42,8 +42,9 @@ pub struct Routes {
     pub blocks: Vec<IpNet>,
     /// The peers whose address is known, and their blocks.
     pub peers: Arc<BTreeMap<NodeId, PeerIntent>>,
-    /// Whether a block owner is missing from `peers`, because its address is not known yet.
-    pub has_unknown_peers: bool,
+    /// Whether some blocks are missing from `peers`, because their owner's address is not known yet
+    /// or its WireGuard tunnel is not up yet.
+    pub is_incomplete: bool,
 }
 
 /// Another node, and the blocks of pod addresses that are routed to it.

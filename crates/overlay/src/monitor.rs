@@ -200,6 +200,14 @@ impl OverlayMonitor {
         })
     }
 
+    /// Returns true if encryption is required, but no WireGuard tunnel to `peer` or its relay works.
+    pub fn lacks_required_tunnel(&self, peer: NodeId) -> bool {
+        let relay = self.routes.borrow().peers.get(&peer).and_then(|peer| peer.relay);
+        let next_hop = relay.map_or(peer, |relay| relay.node);
+        self.config.encryption == EncryptionMode::Require
+            && !self.encryption.report().is_some_and(|report| report.live.contains(&next_hop))
+    }
+
     /// Returns a condition if the uplink that has this node's underlay address cannot send. Call it
     /// only if no other node responds, because some nodes reach their peers through another
     /// interface.

@@ -18,6 +18,7 @@ use weft_kube::Kube;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_policy::engine::EngineHandle;
+use weft_proto::settings::EncryptionMode;
 
 use crate::addresses::{self, OverlayAddresses};
 use crate::detour::{self, DetourDriver};
@@ -67,6 +68,8 @@ pub struct OverlayInputs {
     pub address_tracker: AddressTracker,
     /// Looks for an address of this node's Node object, if this node is in Kubernetes.
     pub regained_address: Option<RegainedAddress>,
+    /// Whether this node still has the network of a previous CNI plugin.
+    pub is_migrating: bool,
     /// Passes new routes to the data plane.
     pub publish_routes: Box<dyn Fn(Routes) + Send + Sync>,
 }
@@ -147,6 +150,7 @@ impl Overlay {
             publish_ports,
         ));
 
+        let awaits_tunnels = inputs.is_migrating && config.encryption == EncryptionMode::Require;
         let writer = RouteWriter {
             config: config.clone(),
             me,
@@ -156,6 +160,7 @@ impl Overlay {
             ipam: ipam.clone(),
             conditions: conditions.clone(),
             table,
+            awaited_tunnels: awaits_tunnels.then(|| encryption.clone()),
             publish: inputs.publish_routes,
         };
         tasks.add(writer::run(writer, detours.detours.subscribe()));

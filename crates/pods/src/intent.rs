@@ -36,7 +36,7 @@ pub fn intent<'a>(
         blocks: routes.blocks.clone(),
         peers: Arc::clone(&routes.peers),
         pods: leases.filter_map(|lease| Some((lease.key.clone(), pod(lease)?))).collect_tree(),
-        defer_removals: routes.has_unknown_peers && uptime < MAX_SETTLING_PERIOD,
+        defer_removals: routes.is_incomplete && uptime < MAX_SETTLING_PERIOD,
     }
 }
 
@@ -63,7 +63,7 @@ mod tests {
         let routes = Routes {
             ranges: vec!["10.32.0.0/24".parse().unwrap()],
             blocks: vec!["10.32.0.0/28".parse().unwrap()],
-            has_unknown_peers: true,
+            is_incomplete: true,
             ..Routes::default()
         };
         let built = intent(&routes, own.clone(), leases.iter(), Duration::ZERO);

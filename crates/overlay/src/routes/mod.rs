@@ -4,6 +4,7 @@
 //! channel.
 
 pub(crate) mod detours;
+mod tunnel_wait;
 pub mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,10 +63,10 @@ pub fn for_dataplane(
     ledger: &Ledger,
     me: NodeId,
     peers: Arc<BTreeMap<NodeId, PeerIntent>>,
-    has_unknown_peers: bool,
+    is_incomplete: bool,
 ) -> Routes {
     let blocks = ledger.blocks_of(me).map(|block| block.prefix).collect();
-    Routes { ranges: ledger.ranges().to_vec(), blocks, peers, has_unknown_peers }
+    Routes { ranges: ledger.ranges().to_vec(), blocks, peers, is_incomplete }
 }
 
 #[cfg(test)]
@@ -181,6 +182,6 @@ mod tests {
         let routes = for_dataplane(&ledger, node(1), Arc::default(), true);
         let blocks: Vec<_> = ledger.blocks_of(node(1)).map(|block| block.prefix).collect();
         assert_eq!((routes.blocks, blocks.len()), (blocks, 1));
-        assert_eq!((routes.ranges.len(), routes.has_unknown_peers), (1, true));
+        assert_eq!((routes.ranges.len(), routes.is_incomplete), (1, true));
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::MissedTickBehavior;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
@@ -23,11 +24,15 @@ use weft_proto::ledger::format_ranges;
 
 use super::RouteTable;
 use super::detours::Detours;
+use super::tunnel_wait::TunnelWait;
 use crate::peers::{PEERS_FILE, PeerCache, departed, save_cooldown};
+use crate::wireguard::Encryption;
 
 /// Minimum interval between two reads of the mesh view. In a large cluster some member record
 /// changes all the time, and few of these changes matter here.
 pub const VIEW_BATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between checks of the WireGuard tunnels while routes wait for one.
+const TUNNEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Writes the route table.
 pub(crate) struct RouteWriter {
@@ -39,6 +44,8 @@ pub(crate) struct RouteWriter {
     pub(crate) ipam: Arc<IpamService>,
     pub(crate) conditions: Arc<Conditions>,
     pub(crate) table: watch::Sender<RouteTable>,
+    /// Set if the routes to a peer must wait for its WireGuard tunnel. See [`TunnelWait`].
+    pub(crate) awaited_tunnels: Option<Arc<Encryption>>,
     /// Passes new routes to the data plane.
     pub(crate) publish: Box<dyn Fn(Routes) + Send + Sync>,
 }
@@ -52,6 +59,8 @@ pub(crate) async fn run(writer: RouteWriter, mut detours: watch::Receiver<Detour
     let (mut read_view_at, mut write_at) = (Instant::now(), Instant::now());
     // The peer cache is saved in its own task, so that a slow disk does not delay routes.
     let mut saves = JoinSet::new();
+    let mut tunnel_poll = tokio::time::interval(TUNNEL_POLL_INTERVAL);
+    tunnel_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let ledger = ledgers.borrow_and_update().clone();
         if ledger.cluster().is_some() {
@@ -85,6 +94,7 @@ pub(crate) async fn run(writer: RouteWriter, mut detours: watch::Receiver<Detour
             Ok(()) = detours.changed() => follower.update_detours(detours.borrow().clone()),
             Some(saved) = saves.join_next() => follower.unsaved |= !saved.unwrap_or(false),
             () = tokio::time::sleep_until(write_at.into()), if is_save_pending => {}
+            _ = tunnel_poll.tick(), if follower.tunnel_wait.is_waiting() => follower.publish(),
         }
     }
 }
@@ -101,6 +111,7 @@ struct Follower<'a> {
     stale: bool,
     /// Whether the peer cache has changed since it was last saved.
     unsaved: bool,
+    tunnel_wait: TunnelWait,
 }
 
 impl<'a> Follower<'a> {
@@ -112,6 +123,7 @@ impl<'a> Follower<'a> {
             ranges: Vec::new(),
             stale: true,
             unsaved: false,
+            tunnel_wait: TunnelWait::default(),
         }
     }
 
@@ -161,7 +173,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Recomputes the routes to all peers.
-    fn update_peers(&self, ledger: &Ledger) {
+    fn update_peers(&mut self, ledger: &Ledger) {
         let (mut peers, unknown) =
             super::peers(ledger, &self.peer_cache, self.writer.me, &self.writer.underlay);
         self.writer.table.send_modify(|table| {
@@ -174,7 +186,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Changes the relays of the existing routes.
-    fn update_detours(&self, detours: Detours) {
+    fn update_detours(&mut self, detours: Detours) {
         self.writer.table.send_modify(|table| {
             detours.apply(Arc::make_mut(&mut table.peers));
             table.detours = detours;
@@ -183,18 +195,22 @@ impl<'a> Follower<'a> {
     }
 
     /// Passes the routes to other nodes to the data plane, unless no ledger is known yet.
-    fn publish(&self) {
+    fn publish(&mut self) {
         let Some(ledger) = &self.ledger else { return };
-        let (peers, has_unknown_peers) = {
+        let (mut peers, has_unknown_peers) = {
             let table = self.writer.table.borrow();
             (Arc::clone(&table.peers), !table.unknown.is_empty())
         };
-        (self.writer.publish)(super::for_dataplane(
-            ledger,
-            self.writer.me,
-            peers,
-            has_unknown_peers,
-        ));
+        if let Some(report) = self.writer.awaited_tunnels.as_ref().and_then(|it| it.report()) {
+            self.tunnel_wait.withhold_routes(
+                Arc::make_mut(&mut peers),
+                &report.live,
+                Instant::now(),
+            );
+        }
+        // After a restart, the kernel already has the withheld routes, and must keep them.
+        let is_incomplete = has_unknown_peers || self.tunnel_wait.is_waiting();
+        (self.writer.publish)(super::for_dataplane(ledger, self.writer.me, peers, is_incomplete));
     }
 }
 
