@@ -20,7 +20,7 @@ use weft_takeover::TakeoverRecord;
 use crate::tcp::listen_reuseport;
 
 /// Interval between attempts to bind a port, and between checks that the socket file exists.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The HTTP servers: the local API, and the read-only status and metrics listeners.
 pub(crate) struct HttpServers {
@@ -71,7 +71,7 @@ impl HttpServers {
                     .conditions
                     .set(Reason::ApiPortTaken, Some(api_port_taken_condition(address, &error))),
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(BIND_RETRY_INTERVAL).await;
         };
         self.conditions.set(Reason::ApiPortTaken, None);
         let backends = self.backends.clone();
@@ -131,7 +131,7 @@ impl HttpServers {
                     self.conditions.set_for(variable, Reason::PortTaken, Some(condition));
                 }
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(BIND_RETRY_INTERVAL).await;
         }
     }
 
@@ -201,7 +201,7 @@ fn previous_cni_port_condition(message: String) -> Condition {
 /// Waits until `path` no longer exists.
 async fn wait_until_removed(path: &Path) {
     loop {
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
         if path.symlink_metadata().is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             return;
         }

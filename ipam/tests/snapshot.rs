@@ -69,7 +69,7 @@ fn the_format_is_frozen() {
 
 #[test]
 fn frame_limit_matches_the_snapshot_limit() {
-    assert_eq!(limit_of(SnapshotV1::KIND), SnapshotV1::LIMIT);
+    assert_eq!(limit_of(SnapshotV1::KIND), SnapshotV1::MAX_PAYLOAD_LEN);
 }
 
 fn snapshot() -> SnapshotV1 {

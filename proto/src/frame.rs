@@ -99,7 +99,7 @@ fn codec(limit: usize) -> impl Options {
 impl Frame {
     /// Encodes a message. Fails only if it exceeds the limit for its kind.
     pub fn new<M: Message>(message: &M) -> Result<Self, FrameError> {
-        let payload = codec(M::LIMIT)
+        let payload = codec(M::MAX_PAYLOAD_LEN)
             .serialize(message)
             .map_err(|e| FrameError::Payload { name: M::NAME, why: e.to_string() })?;
         Ok(Self { kind: M::KIND, version: M::VERSION, payload })
@@ -121,14 +121,14 @@ impl Frame {
                 version: self.version,
             });
         }
-        if self.payload.len() > M::LIMIT {
+        if self.payload.len() > M::MAX_PAYLOAD_LEN {
             return Err(FrameError::TooLong {
                 kind: self.kind,
                 length: self.payload.len(),
-                limit: M::LIMIT,
+                limit: M::MAX_PAYLOAD_LEN,
             });
         }
-        codec(M::LIMIT)
+        codec(M::MAX_PAYLOAD_LEN)
             .deserialize(&self.payload)
             .map_err(|e| FrameError::Payload { name: M::NAME, why: e.to_string() })
     }

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 /// Default timeout of tests. It is long enough for a busy machine, but shorter than the agent's 30
 /// s full resync interval, so that a resync cannot hide a missed event.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(25);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const CONDITION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Upper bound on how long one sleep between polls takes on a busy machine.
 const STALL_THRESHOLD: Duration = Duration::from_millis(200);
 
@@ -31,7 +31,7 @@ pub fn wait_until(
             Ok(true) => return Ok(start.elapsed()),
             _ if start.elapsed() < timeout + stalled_for => {
                 let sleep_start = Instant::now();
-                std::thread::sleep(POLL_INTERVAL);
+                std::thread::sleep(CONDITION_POLL_INTERVAL);
                 stalled_for += stall_time(sleep_start.elapsed());
             }
             Ok(false) => bail!("timed out after {timeout:?} waiting for: {what}"),
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn machine_stall_does_not_count_toward_the_timeout() {
-        assert_eq!(stall_time(2 * POLL_INTERVAL), Duration::ZERO);
+        assert_eq!(stall_time(2 * CONDITION_POLL_INTERVAL), Duration::ZERO);
         assert_eq!(stall_time(STALL_THRESHOLD + WAIT_TIMEOUT), WAIT_TIMEOUT);
     }
 }

@@ -17,9 +17,9 @@ const MAX_PENDING_CLAIMS: usize = 256;
 /// Timeout for one background attempt to claim an address.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay after the first failed attempt to claim an address. It doubles after each attempt, up to
-/// [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// [`MAX_CLAIM_BACKOFF`].
+const INITIAL_CLAIM_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_CLAIM_BACKOFF: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct Claim {
@@ -77,13 +77,13 @@ impl PendingClaims {
 /// Retries an address claim while the backend is not ready. There is no deadline, because the
 /// client has already received a success response and will not retry.
 async fn retry_claim(backend: Arc<dyn AddressBackend>, id: String, net: IpNet) {
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = INITIAL_CLAIM_BACKOFF;
     loop {
         match with_timeout(CLAIM_TIMEOUT, backend.claim(id.clone(), net, CLAIM_TIMEOUT)).await {
             Ok(()) => return,
             Err(BackendError::NotReady(_)) => {
                 tokio::time::sleep(backoff).await;
-                backoff = MAX_BACKOFF.min(2 * backoff);
+                backoff = MAX_CLAIM_BACKOFF.min(2 * backoff);
             }
             Err(error) => {
                 tracing::warn!(%id, %net, %error, "claim failed");

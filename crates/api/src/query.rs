@@ -40,16 +40,16 @@ fn url_decode(text: &str) -> String {
 /// Parses the `?wait=` parameter, which says how long a Weave API request may block. The value is a
 /// number of seconds or a duration with a unit, and is capped at one minute.
 pub(crate) fn parse_wait(raw: Option<&str>) -> Result<Duration, String> {
-    const DEFAULT_WAIT: Duration = Duration::from_secs(10);
-    const MAX_WAIT: Duration = Duration::from_secs(60);
-    let Some(text) = query_param(raw, "wait") else { return Ok(DEFAULT_WAIT) };
+    const DEFAULT_ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
+    const MAX_ALLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
+    let Some(text) = query_param(raw, "wait") else { return Ok(DEFAULT_ALLOCATION_TIMEOUT) };
     let parsed = match text.parse::<u64>() {
         Ok(seconds) => Some(Duration::from_secs(seconds)),
         Err(_) => weft_config::parse_duration(&text).ok(),
     };
     let wait = parsed
         .ok_or_else(|| "wait: expected seconds or a duration, for example 5 or 500ms".to_owned())?;
-    Ok(wait.min(MAX_WAIT))
+    Ok(wait.min(MAX_ALLOCATION_TIMEOUT))
 }
 
 #[cfg(test)]

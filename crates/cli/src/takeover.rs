@@ -28,9 +28,9 @@ use ticker::Ticker;
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time to wait for an agent that is still starting.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks of whether the previous CNI plugin's agents have stopped. It is longer
-/// than [`POLL_INTERVAL`], because each poll queries all nodes.
+/// than [`PROGRESS_POLL_INTERVAL`], because each poll queries all nodes.
 const OLD_AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const QUERYING_MESSAGE: &str = "querying the agents of all nodes";
 
@@ -190,7 +190,7 @@ fn with_retries<T>(request: impl Fn() -> Result<T, ClientError>) -> Result<T, Cl
                 ClientError::Unreachable { .. }
                 | ClientError::InvalidResponse { .. }
                 | ClientError::Rejected { code: 404 | 503, .. },
-            ) if start.elapsed() < AGENT_START_TIMEOUT => sleep(POLL_INTERVAL),
+            ) if start.elapsed() < AGENT_START_TIMEOUT => sleep(PROGRESS_POLL_INTERVAL),
             other => return other,
         }
     }
@@ -277,7 +277,7 @@ fn await_step(
             let hint = if hint.is_empty() { screen::status_hint(&node) } else { hint };
             return Err(StepFailure { node, message: why, hint });
         }
-        sleep(POLL_INTERVAL);
+        sleep(PROGRESS_POLL_INTERVAL);
     }
 }
 

@@ -359,7 +359,7 @@ pub(super) fn absolute_path(text: &str) -> Parsed<PathBuf> {
 /// Parses a duration of at most one week, such as `500ms`, `30s`, `1h30m` or `1.5 hours`. Multiple
 /// parts are added up.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    const MAX_DURATION: Duration = Duration::from_secs(168 * 3600);
+    const MAX_CONFIGURED_DURATION: Duration = Duration::from_secs(168 * 3600);
     match text.parse::<u64>() {
         Ok(0) => return Ok(Duration::ZERO),
         Ok(_) => return Err("no unit".to_owned()),
@@ -375,7 +375,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         total = total.saturating_add(parse_duration_part(part)?);
         rest = after.trim_start_matches([' ', ',']);
     }
-    if total > MAX_DURATION { Err("too long".to_owned()) } else { Ok(total) }
+    if total > MAX_CONFIGURED_DURATION { Err("too long".to_owned()) } else { Ok(total) }
 }
 
 /// Parses one number with its unit.

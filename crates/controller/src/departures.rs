@@ -18,7 +18,7 @@ use crate::handles::Controller;
 use crate::{conditions, node_lifetimes, recovery};
 
 /// Interval between checks for departed members.
-pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+pub const DEPARTURE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent evictions.
 const MAX_CONCURRENT_EVICTIONS: usize = 64;
 /// Delay before a rejected eviction is retried.
@@ -57,7 +57,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
 async fn watch_while_voter(controller: &Arc<Controller>, ctx: &KubeContext) {
     loop {
         while !controller.is_voter() || ctx.is_unconfirmed() {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(DEPARTURE_CHECK_INTERVAL).await;
         }
         let nodes = Mutex::new(Nodes::default());
         // The watch ends when this node stops being a voter.
@@ -68,7 +68,7 @@ async fn watch_while_voter(controller: &Arc<Controller>, ctx: &KubeContext) {
         }
         ctx.departures().reset_timers();
         controller.conditions.set(Reason::NodeGone, None);
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(DEPARTURE_CHECK_INTERVAL).await;
     }
 }
 
@@ -102,7 +102,7 @@ async fn evict_departed(controller: &Arc<Controller>, ctx: &KubeContext, nodes: 
         } else {
             controller.conditions.set(Reason::NodeGone, None);
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(DEPARTURE_CHECK_INTERVAL).await;
     }
 }
 

@@ -200,6 +200,6 @@ mod tests {
         assert_eq!(rejected(Failure::BUSY), Err(StepError::Rejected("no".into())));
         let late = CallError::Timeout { node: NodeId([1; 16]), after: MAX_STEP_TIMEOUT };
         assert_eq!(parse_response(Err(late)), Err(StepError::NoResponse));
-        assert_eq!(DiagnoseQuery::LIMIT, weft_proto::wire::limit_of(u16::MAX));
+        assert_eq!(DiagnoseQuery::MAX_PAYLOAD_LEN, weft_proto::wire::limit_of(u16::MAX));
     }
 }

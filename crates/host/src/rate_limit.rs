@@ -51,13 +51,13 @@ pub struct LogSampler {
 
 impl LogSampler {
     const LOG_INTERVAL: Duration = Duration::from_secs(60);
-    const MAX_BURST: u32 = 10;
+    const MAX_LOG_BURST: u32 = 10;
 
     /// Adds `count` occurrences. Returns the total since the last log line, or `None` if nothing
     /// should be logged now.
     pub fn add(&mut self, count: usize, now: Instant) -> Option<usize> {
         self.unlogged += count;
-        self.budget.take(Self::LOG_INTERVAL, Self::MAX_BURST, now).ok()?;
+        self.budget.take(Self::LOG_INTERVAL, Self::MAX_LOG_BURST, now).ok()?;
         Some(std::mem::take(&mut self.unlogged))
     }
 }
@@ -80,7 +80,7 @@ impl LogDedup {
     /// log lines for a problem that keeps coming back.
     const MIN_LOG_INTERVAL: Duration = Duration::from_secs(600);
     /// Number of times that a recurring problem is logged before the rate limit applies.
-    const MAX_BURST: u32 = 10;
+    const MAX_LOG_BURST: u32 = 10;
 
     /// Returns true if `text` should be logged now. An unchanged text is logged once, a changed one
     /// at a limited rate.
@@ -91,7 +91,7 @@ impl LogDedup {
                 !is_same_message(logged, text)
                     && now.saturating_duration_since(*at) >= Self::MIN_LOG_INTERVAL
             }
-            None => topic.budget.take(Self::MIN_LOG_INTERVAL, Self::MAX_BURST, now).is_ok(),
+            None => topic.budget.take(Self::MIN_LOG_INTERVAL, Self::MAX_LOG_BURST, now).is_ok(),
         };
         if should_log {
             topic.last_logged = Some((text.to_owned(), now));

@@ -38,7 +38,7 @@ const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(5);
 const REACHABILITY_TIMEOUT_PER_PAIR: Duration = Duration::from_millis(1);
 /// Host part of the address of each node's first pod under flannel.
 const FIRST_POD_HOST: usize = 10;
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const AGENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Interval between progress messages while nodes are not ready.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -213,7 +213,7 @@ impl Lab {
                 ));
                 last_report = Instant::now();
             }
-            sleep(POLL_INTERVAL);
+            sleep(AGENT_POLL_INTERVAL);
         }
     }
 

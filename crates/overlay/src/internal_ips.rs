@@ -15,7 +15,7 @@ use weft_proto::id::NodeId;
 use crate::addresses::OverlayAddresses;
 
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const NODE_LIST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of new members whose Nodes are fetched one by one. For more, one list of all
 /// Nodes is cheaper than a request for each.
 const MAX_SINGLE_LOOKUPS: usize = 8;
@@ -42,7 +42,7 @@ pub(crate) async fn follow(addresses: Arc<OverlayAddresses>, kube: Kube) {
         };
         let Ok(mut found) = found else {
             tokio::time::sleep(
-                timing::jitter(RETRY_INTERVAL, rand::random()).max(kube.retry_after()),
+                timing::jitter(NODE_LIST_RETRY_INTERVAL, rand::random()).max(kube.retry_after()),
             )
             .await;
             continue;

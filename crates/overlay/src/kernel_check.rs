@@ -25,9 +25,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3300);
 /// Number of parallel TCP connection attempts to a node's kernel. Their source ports differ, so one
 /// dead link of a bundle does not drop all.
 const CONNECT_ATTEMPTS: usize = 3;
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const DEAD_PEER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time between two background checks of whether a node's kernel responds.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+const KERNEL_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_PARALLEL_CHECKS: usize = 16;
 
 /// The time and result of the latest check of each member whose agent is silent.
@@ -77,7 +77,7 @@ impl KernelChecker {
 /// nothing while all agents respond.
 pub(crate) async fn run(checker: Arc<KernelChecker>) {
     loop {
-        aligned_timer::wait(POLL_INTERVAL).await;
+        aligned_timer::wait(DEAD_PEER_POLL_INTERVAL).await;
         let (ledger, view) = (checker.consensus.ledger(), checker.mesh.view());
         let members = ledger.members().map(|(node, _)| node);
         let silent: Vec<NodeId> =
@@ -94,7 +94,7 @@ pub(crate) async fn run(checker: Arc<KernelChecker>) {
 fn select_due(checks: &mut KernelChecks, mut silent: Vec<NodeId>, now: Instant) -> Vec<NodeId> {
     checks.retain(|node, _| silent.contains(node));
     let checked_at = |node: &NodeId| checks.get(node).map(|(at, _)| *at);
-    silent.retain(|node| checked_at(node).is_none_or(|at| now >= at + RECHECK_INTERVAL));
+    silent.retain(|node| checked_at(node).is_none_or(|at| now >= at + KERNEL_RECHECK_INTERVAL));
     silent.sort_by_key(checked_at);
     silent.truncate(MAX_PARALLEL_CHECKS);
     silent
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(first, silent[..MAX_PARALLEL_CHECKS]);
         checks.extend(first.into_iter().map(|node| (node, (start, Some(true)))));
         assert_eq!(select_due(&mut checks, silent.clone(), start), silent[MAX_PARALLEL_CHECKS..]);
-        let later = select_due(&mut checks, silent.clone(), start + RECHECK_INTERVAL);
+        let later = select_due(&mut checks, silent.clone(), start + KERNEL_RECHECK_INTERVAL);
         assert!(later.len() == MAX_PARALLEL_CHECKS && later.starts_with(&silent[16..]));
         assert!(select_due(&mut checks, Vec::new(), start).is_empty() && checks.is_empty());
     }

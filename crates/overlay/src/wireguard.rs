@@ -35,7 +35,7 @@ use crate::peer_diagnostics::add_firewall_hint;
 use crate::probe::driver::ProbeDriver;
 use crate::routes::RouteTable;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const TUNNEL_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The WireGuard endpoints to try for peers behind NAT.
 pub(crate) type EndpointGuesses = BTreeMap<NodeId, Endpoint>;
@@ -332,7 +332,7 @@ pub(crate) async fn follow(tunnels: TunnelSync) {
                 tunnels.check_unencrypted_peers(&unencrypted_peers, &report),
             );
         }
-        let _ = tokio::time::timeout(POLL_INTERVAL, pauses.changed()).await;
+        let _ = tokio::time::timeout(TUNNEL_SYNC_INTERVAL, pauses.changed()).await;
     }
 }
 

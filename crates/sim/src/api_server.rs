@@ -12,7 +12,7 @@ use super::agent::Agent;
 use super::run::evict;
 use super::world::World;
 use weft_cluster::consensus::NodeLifetime;
-use weft_controller::departures::CHECK_INTERVAL;
+use weft_controller::departures::DEPARTURE_CHECK_INTERVAL;
 use weft_kube::departed::{DepartureTracker, Member, Nodes};
 use weft_kube::recovery::RecoveryRecord;
 use weft_mesh::net::PeerNet;
@@ -37,7 +37,7 @@ pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<
     let mut departed = DepartureTracker::default();
     let mut nodes = Nodes::default();
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep(DEPARTURE_CHECK_INTERVAL).await;
         let role = agent.consensus.role();
         let now = Instant::now().into_std();
         read_record(&world, &agent, &mut departed);

@@ -21,7 +21,7 @@ use weft_mesh::net::PeerNet;
 
 /// Interval between checks for a lost quorum. It includes the time that the real agent spends on
 /// tunnel probes.
-const POLL_INTERVAL: Duration = Duration::from_secs(3);
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Minimum time without a quorum before a node tries to rebuild it. This and [`STAGGER_DELAY`] have
 /// the same values as in the agent.
 const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ pub(crate) async fn run_auto_recovery(world: Arc<World>, number: usize, agent: A
     }
     let (mut survivor, mut no_quorum_since) = (Survivor::default(), None);
     loop {
-        sleep(POLL_INTERVAL).await;
+        sleep(RECOVERY_POLL_INTERVAL).await;
         let status = agent.consensus.status();
         if !agent.consensus.has_joined() || world.api.lock().unwrap().down {
             continue;

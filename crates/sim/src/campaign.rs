@@ -77,7 +77,7 @@ impl Totals {
 }
 
 /// Number of failures after which a campaign (a simulation of many seeds) stops.
-const MAX_FAILURES: usize = 5;
+const MAX_FAILED_SEEDS: usize = 5;
 /// Interval between progress lines. They are the only record of a campaign that is interrupted.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -136,7 +136,7 @@ pub(crate) fn run_campaign() {
         forks: env_var("SIM_FORKS").unwrap_or(4),
     };
     // For a mutant, one failure is enough.
-    let max_failures = if env_var::<u8>("SIM_FIRST").is_some() { 1 } else { MAX_FAILURES };
+    let max_failures = if env_var::<u8>("SIM_FIRST").is_some() { 1 } else { MAX_FAILED_SEEDS };
     let (old, first) = (plan.regressions.len(), plan.first_seed);
     println!("{old} regression schedules, then seeds from {first}, {nodes} nodes");
     let workers: Vec<_> =

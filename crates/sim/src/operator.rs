@@ -48,7 +48,7 @@ pub(crate) fn may_lose_state(world: &Arc<World>, number: usize) -> bool {
 }
 
 /// Interval between recovery attempts, and between other checks of the operator.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const OPERATOR_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the operator waits for a returning machine to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RECOVERY_ATTEMPTS: usize = 60;
@@ -60,7 +60,7 @@ fn is_cluster_discoverable(world: &World, cluster: Option<ClusterId>) -> bool {
             !agent.process.is_stopped() && !agent.process.machine.disk.is_powered_off();
         is_running
             && agent.consensus.ledger().cluster() == cluster
-            && agent.started.elapsed() > RETRY_INTERVAL
+            && agent.started.elapsed() > OPERATOR_RETRY_INTERVAL
     })
 }
 
@@ -121,7 +121,7 @@ pub(crate) async fn lose_quorum_and_recover(world: &Arc<World>, survivor: usize)
         // An interrupted recovery may have succeeded, so no other survivor may try after it.
         let mut may_have_started = false;
         for _ in 0..MAX_RECOVERY_ATTEMPTS {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(OPERATOR_RETRY_INTERVAL).await;
             let Some(agent) = world.agent(survivor) else {
                 survivor = if may_have_started { survivor } else { next(survivor) };
                 continue;
@@ -180,7 +180,7 @@ pub(crate) async fn scale_down(world: &Arc<World>, survivor: usize, after: Durat
         world.api.lock().unwrap().deleted.extend(&lost);
         let before = world.checker.newest().head().index;
         while world.checker.newest().head().index < before + RECOVERY_JUMP / 2 {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(OPERATOR_RETRY_INTERVAL).await;
         }
         world.api.lock().unwrap().deleted.retain(|number| !lost.contains(number));
         rejoin_machines(&world, lost, cluster).await;
@@ -192,14 +192,14 @@ pub(crate) async fn scale_down(world: &Arc<World>, survivor: usize, after: Durat
 async fn rejoin_machines(world: &Arc<World>, lost: Vec<usize>, cluster: Option<ClusterId>) {
     for number in lost {
         while world.network.has_cuts() || !is_cluster_discoverable(world, cluster) {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(OPERATOR_RETRY_INTERVAL).await;
         }
         world.node(number).kept_off = false;
         world.start(number);
         let joined = || world.agent(number).is_some_and(|agent| agent.consensus.has_joined());
         let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
         while !joined() && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(RETRY_INTERVAL / 4).await;
+            tokio::time::sleep(OPERATOR_RETRY_INTERVAL / 4).await;
         }
     }
 }

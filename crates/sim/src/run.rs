@@ -26,7 +26,7 @@ use super::world::World;
 use weft_mesh::net::PeerNet;
 
 /// Interval between checks of the whole cluster.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const INVARIANT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time from the end of all faults until the cluster has converged, and again from then
 /// until all machines have started another pod.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(150);
@@ -123,7 +123,7 @@ async fn simulate(
         let at = start + Duration::from_millis(at);
         while next_check < at {
             sleep_until(next_check).await;
-            next_check += CHECK_INTERVAL;
+            next_check += INVARIANT_CHECK_INTERVAL;
             check_cluster(world).await;
             if world.checker.violation().is_some() || panics.first_panic().is_some() {
                 return;
@@ -142,10 +142,10 @@ async fn simulate(
     }
     end_all_faults(world).await;
     let (mut since, mut first, mut final_pods) = (Instant::now(), 1, BTreeMap::new());
-    let mut delay = CHECK_INTERVAL;
+    let mut delay = INVARIANT_CHECK_INTERVAL;
     loop {
         sleep(delay).await;
-        delay = CHECK_INTERVAL;
+        delay = INVARIANT_CHECK_INTERVAL;
         check_cluster(world).await;
         if world.checker.violation().is_some() || panics.first_panic().is_some() {
             return;

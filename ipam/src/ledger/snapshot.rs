@@ -88,7 +88,7 @@ impl Message for SnapshotV1 {
     const KIND: u16 = 34;
     const VERSION: u8 = 1;
     // Leave room for the message that wraps the snapshot.
-    const LIMIT: usize = MAX_PAYLOAD - 4096;
+    const MAX_PAYLOAD_LEN: usize = MAX_PAYLOAD - 4096;
     const NAME: &'static str = "ledger snapshot";
 }
 

@@ -15,7 +15,7 @@ pub trait Message: Serialize + DeserializeOwned {
     /// Version of the payload's layout.
     const VERSION: u8;
     /// Maximum payload length of this kind in bytes, at most [`MAX_PAYLOAD`].
-    const LIMIT: usize;
+    const MAX_PAYLOAD_LEN: usize;
     /// Name used in logs and errors.
     const NAME: &'static str;
 }
@@ -32,7 +32,7 @@ macro_rules! messages {
         $( impl Message for $ty {
             const KIND: u16 = $kind;
             const VERSION: u8 = $version;
-            const LIMIT: usize = $limit;
+            const MAX_PAYLOAD_LEN: usize = $limit;
             const NAME: &'static str = stringify!($ty);
         } )*
 

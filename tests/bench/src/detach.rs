@@ -17,7 +17,7 @@ const ROUNDS: usize = 41;
 const NAMESPACE: &str = "bench";
 const TRANSFER_BYTES: usize = 1 << 20;
 /// The time between a pod's last packet and its DEL.
-const IDLE_TIME: Duration = Duration::from_millis(300);
+const POD_IDLE_PERIOD: Duration = Duration::from_millis(300);
 
 pub(crate) fn run() -> Result<()> {
     let plain = Cluster::builder().nodes(2).start()?;
@@ -30,7 +30,7 @@ pub(crate) fn run() -> Result<()> {
         let pod = plain.node(1).add_pod()?;
         pod.wait_ping(plain_server.address(), WAIT_TIMEOUT)?;
         stream::bulk(&pod, &plain_server, TRANSFER_BYTES)?;
-        std::thread::sleep(IDLE_TIME);
+        std::thread::sleep(POD_IDLE_PERIOD);
         without_api.push(pod.detach()?.elapsed);
 
         let name = format!("client{round}");
@@ -39,7 +39,7 @@ pub(crate) fn run() -> Result<()> {
         lab.mark_running(NAMESPACE, &name, &pod)?;
         let (from, to) = (Netns::named(&pod.plan.netns), Netns::named(&lab_server.plan.netns));
         stream::bulk_in(&from, &to, SocketAddr::new(lab_server.address, 0), None, TRANSFER_BYTES)?;
-        std::thread::sleep(IDLE_TIME);
+        std::thread::sleep(POD_IDLE_PERIOD);
         with_api.push(lab.timed_detach(NAMESPACE, &name, &pod)?);
         lab.api.delete("pods", NAMESPACE, &name)?;
     }

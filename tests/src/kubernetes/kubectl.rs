@@ -16,7 +16,7 @@ use crate::manifest;
 /// Flag that limits the duration of each request.
 const REQUEST_TIMEOUT_FLAG: &str = "--request-timeout=20s";
 /// Delay between polls, each of which spawns a kubectl process.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const KUBECTL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A kubectl bound to one kubeconfig.
 #[derive(Debug, Clone)]
@@ -218,7 +218,7 @@ impl Kubectl {
         crate::wait_until(what, timeout, || {
             let result = condition();
             if !matches!(result, Ok(true)) {
-                std::thread::sleep(POLL_INTERVAL);
+                std::thread::sleep(KUBECTL_POLL_INTERVAL);
             }
             result
         })?;

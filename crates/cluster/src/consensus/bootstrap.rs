@@ -135,7 +135,7 @@ impl BootstrapMode {
 }
 
 /// Bytes available for member names in a bootstrap message, after its other fields.
-const MAX_MEMBER_LIST_BYTES: usize = BootstrapState::LIMIT - 128;
+const MAX_MEMBER_LIST_BYTES: usize = BootstrapState::MAX_PAYLOAD_LEN - 128;
 
 /// Returns as many members as fit in a bootstrap message, followed by the number of omitted ones.
 /// The result is only displayed: lists are compared by bootstrap ID.

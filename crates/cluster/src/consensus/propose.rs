@@ -22,7 +22,7 @@ use weft_mesh::net::Liveness;
 /// Timeout for sending a proposal to one voter, before the next voter is tried.
 const PROPOSE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between attempts to commit a proposal.
-const RETRY_DELAY: Duration = Duration::from_millis(150);
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(150);
 /// Maximum number of times that a proposal is forwarded.
 const MAX_HOPS: u8 = 3;
 /// A joining node may take over the name of a member only if that member has been down this long.
@@ -59,7 +59,7 @@ impl Core {
                 Err(why) => last = Some(why),
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            tokio::time::sleep(RETRY_DELAY.min(left)).await;
+            tokio::time::sleep(COMMIT_RETRY_DELAY.min(left)).await;
         }
     }
 
@@ -282,7 +282,7 @@ impl Core {
                     .heads
                     .try_send((from, LedgerHead { cluster: head.cluster, index: at }));
             }
-            let _nudge = tokio::time::timeout(RETRY_DELAY, ledger.changed()).await;
+            let _nudge = tokio::time::timeout(COMMIT_RETRY_DELAY, ledger.changed()).await;
         }
     }
 

@@ -15,7 +15,7 @@ pub(super) const EXTENDED_VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
 /// it which blocks it still owns.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks whether a peer has admitted this node or rejected it as a duplicate.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between checks whether a peer has admitted this node, once neither allocation nor
 /// voting waits for that.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,7 +130,7 @@ impl AdmissionState {
     pub(super) fn poll_interval(&self) -> Option<Duration> {
         let waits = matches!(self.stage, Stage::Verifying | Stage::Waiting | Stage::CatchingUp);
         if waits || self.awaits_voters {
-            Some(POLL_INTERVAL)
+            Some(ADMISSION_POLL_INTERVAL)
         } else {
             self.awaits_admission.then_some(IDLE_POLL_INTERVAL)
         }

@@ -36,7 +36,7 @@ const DONATION_ROUND_TIMEOUT: Duration = Duration::from_secs(12);
 const MIN_PREFETCH_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_PREFETCH_BACKOFF: Duration = Duration::from_secs(60);
 /// Delay after a proposal that could not be committed, while requests are waiting.
-const RETRY_DELAY: Duration = Duration::from_millis(300);
+const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Maximum number of passes over the donors (nodes that are asked for spare addresses) while
 /// addresses are moving between nodes.
 const MAX_DONOR_PASSES: u32 = 4;
@@ -196,7 +196,7 @@ impl Supplier {
             Err(why) => {
                 // The proposal was not committed. Keep retrying while requests are waiting.
                 self.set_blocked(family, &why);
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(PROPOSAL_RETRY_DELAY).await;
                 return;
             }
         };
@@ -256,7 +256,8 @@ impl Supplier {
     }
 
     /// Asks the donors (nodes that may have spare addresses) for addresses, in a single pass. On
-    /// failure, returns the reason and whether pods are waiting on any donor.
+    /// failure, returns the reason, and whether a donor declined because its own pods are waiting
+    /// for addresses.
     async fn request_from_donors(
         &self,
         family: Family,

@@ -21,7 +21,7 @@ use weft_mesh::net::Service;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval between attempts to complete pending transfers of prefixes to other nodes or to the
 /// ledger.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which idle fragments (unused prefixes smaller than a standard block) are returned to
 /// the ledger. Each return is replicated to every node, and none is urgent.
 const FRAGMENT_RETURN_INTERVAL: Duration = Duration::from_secs(300);
@@ -112,7 +112,7 @@ impl Donations {
             + FRAGMENT_RETURN_INTERVAL
             + FRAGMENT_RETURN_INTERVAL * u32::from(jitter) / 256;
         loop {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(TRANSFER_RETRY_INTERVAL).await;
             self.retry_pending().await;
             if Instant::now() >= next {
                 next = Instant::now() + FRAGMENT_RETURN_INTERVAL;

@@ -268,8 +268,8 @@ pub(crate) fn cluster_mismatch(kube: &Kube, mine: ClusterId, theirs: ClusterId) 
     )
 }
 
-/// Returns the command with which an operator keeps all nodes in their current cluster, regardless
-/// of the ConfigMap `weft` and of the Kubernetes cluster that they were in before.
+/// Returns the kubectl command that pins all nodes to the weft cluster `mine`. Without it, a node
+/// leaves that weft cluster when its machine appears to have moved to another Kubernetes cluster.
 fn stay_command(mine: ClusterId) -> String {
     format!("`kubectl annotate --overwrite node --all {JOIN}={mine}`")
 }

@@ -9,7 +9,7 @@ use tokio::net::UdpSocket;
 use weft_overlay::connect::{CONNECT_TIMEOUT, Outcome, elapsed_micros, source_address};
 use weft_proto::Family;
 
-const MAX_ATTEMPTS: u32 = 3;
+const MAX_DNS_ATTEMPTS: u32 = 3;
 
 /// Encodes a recursive query for a name's A record, without the leading transaction ID.
 pub fn encode_query(name: &str) -> Result<Vec<u8>, String> {
@@ -55,10 +55,11 @@ async fn exchange(from: IpAddr, server: SocketAddr, query: &[u8]) -> io::Result<
         socket
     })?;
     let (id, start, mut response) = (rand::random::<[u8; 2]>(), Instant::now(), [0; 12]);
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..MAX_DNS_ATTEMPTS {
         socket.send(&[&id, query].concat()).await?;
         if let Ok(length) =
-            tokio::time::timeout(CONNECT_TIMEOUT / MAX_ATTEMPTS, socket.recv(&mut response)).await
+            tokio::time::timeout(CONNECT_TIMEOUT / MAX_DNS_ATTEMPTS, socket.recv(&mut response))
+                .await
             && let Some(outcome) = parse_response(&response[..length?], id, elapsed_micros(start))
         {
             return Ok(outcome);

@@ -228,7 +228,7 @@ mod tests {
             name: "x".repeat(253),
         };
         let json = serde_json::to_vec(&Request::TestSend(plan)).unwrap();
-        assert!(json.len() + 8 < DiagnoseQuery::LIMIT, "{}", json.len());
+        assert!(json.len() + 8 < DiagnoseQuery::MAX_PAYLOAD_LEN, "{}", json.len());
     }
 
     #[test]

@@ -22,7 +22,7 @@ const MAX_RUNS: usize = 4;
 const RUN_TIMEOUT: Duration = Duration::from_secs(40);
 /// Maximum number of probe rounds in each of a test's two passes. A round sends one small and one
 /// full-size probe to each node.
-const MAX_ROUNDS: usize = 25;
+const MAX_PROBE_ROUNDS: usize = 25;
 const ROUND_INTERVAL: Duration = Duration::from_millis(5);
 /// Probe budget for a test's first pass, which covers all paths: rounds times paths, across the
 /// whole cluster. The number of paths grows quadratically with the number of nodes, and the nodes
@@ -38,7 +38,7 @@ const IDLE_TIMEOUTS: [Duration; 2] = [Duration::from_millis(400), Duration::from
 /// for the whole step.
 const PASS_TIMEOUT: Duration = Duration::from_millis(2200);
 /// Interval between checks of whether all replies have arrived.
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const REPLY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum number of paths whose MTU is searched, and the number of sizes tried on each.
 const MAX_MTU_SEARCHES: usize = 8;
 const MTU_SEARCH_STEPS: u32 = 100;
@@ -256,7 +256,7 @@ impl Run {
             // If nodes are this busy, missing replies are probably just late, and more probes would
             // add to the load.
             let rounds = if self.max_rtt() > IDLE_TIMEOUTS[0] { 0 } else { rounds };
-            let rounds = rounds.clamp(min_rounds, MAX_ROUNDS);
+            let rounds = rounds.clamp(min_rounds, MAX_PROBE_ROUNDS);
             // Both passes use the same sockets, so a dead link loses a second probe.
             for round in 0..rounds {
                 for (to, full) in &pending {
@@ -285,7 +285,7 @@ impl Run {
         let started = tokio::time::Instant::now();
         let (mut seen, mut last) = (0, started);
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(REPLY_POLL_INTERVAL).await;
             let quiet = idle_timeout + 2 * self.max_rtt();
             let peer_stats = lock(&self.peer_stats);
             pending.retain(|(to, _)| {
@@ -362,7 +362,7 @@ mod tests {
             }
         });
         let paths = runs.get(7).unwrap().probe(&peers, 100).await;
-        assert_eq!(paths[0].sent.large as usize, MAX_ROUNDS);
+        assert_eq!(paths[0].sent.large as usize, MAX_PROBE_ROUNDS);
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::super::timing;
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const INITIAL_WATCH_BACKOFF: Duration = Duration::from_millis(250);
 /// Retry interval for a list or watch that has only just begun to get 403 responses. A server that
 /// has just started denies all requests until it has loaded its RBAC roles, and then denies none.
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(1300);
@@ -216,7 +216,7 @@ impl Cursor {
 
 /// Returns a backoff that doubles with each consecutive failure.
 fn exponential_backoff(times: u32) -> Duration {
-    INITIAL_BACKOFF.saturating_mul(1 << times.saturating_sub(1).min(16))
+    INITIAL_WATCH_BACKOFF.saturating_mul(1 << times.saturating_sub(1).min(16))
 }
 
 #[cfg(test)]
@@ -226,7 +226,7 @@ mod tests {
 
     use super::*;
 
-    const MAX_BACKOFF: Duration = Duration::from_secs(15);
+    const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(15);
 
     fn list(page: Option<&str>, any: bool) -> Query {
         Query::List { page: page.map(str::to_owned), any }
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn pages_then_watch() {
-        let mut cursor = Cursor::new(MAX_BACKOFF);
+        let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         assert_eq!(cursor.next_query(), list(None, true));
         assert!(!cursor.record_page("7", Some("t")));
         assert_eq!(cursor.next_query(), list(Some("t"), true));
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn page_size_shrinks_after_a_timeout() {
         // Simulates a 40 kB/s link and 8 kB per pod, with a 45 s timeout per page.
-        let mut cursor = Cursor::new(MAX_BACKOFF);
+        let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         let (mut tries, mut left) = (0, 2000);
         while left > 0 {
             tries += 1;
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn an_outage_is_resumed_and_only_expiry_lists_again() {
-        let mut cursor = Cursor::new(MAX_BACKOFF);
+        let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         cursor.record_page("7", None);
         for failure in [
             Failure::Unavailable("connection refused".into()),
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn a_server_rollback_is_detected() {
-        let mut cursor = Cursor::new(MAX_BACKOFF);
+        let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         cursor.record_page("700", None);
         cursor.record_failure(&Failure::Unavailable("connection refused".into()), 0, 0.5);
         assert_eq!(cursor.next_query(), Query::Version);
@@ -317,22 +317,22 @@ mod tests {
 
     #[test]
     fn backoff_grows_and_is_bounded() {
-        let mut cursor = Cursor::new(MAX_BACKOFF);
+        let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         let outage = Failure::Unavailable("x".into());
         let mut last = Duration::ZERO;
         for _ in 0..40 {
             let delay = cursor.record_failure(&outage, 0, 0.5);
-            assert!(delay >= last && delay <= MAX_BACKOFF);
+            assert!(delay >= last && delay <= MAX_WATCH_BACKOFF);
             last = delay;
         }
-        assert_eq!(last, MAX_BACKOFF);
+        assert_eq!(last, MAX_WATCH_BACKOFF);
         cursor.record_event("1");
-        assert_eq!(cursor.record_failure(&outage, 0, 0.5), INITIAL_BACKOFF);
+        assert_eq!(cursor.record_failure(&outage, 0, 0.5), INITIAL_WATCH_BACKOFF);
     }
 
     #[test]
     fn a_404_is_retried_quickly_at_first_and_then_rarely() {
-        let mut cursor = Cursor::new(MAX_BACKOFF);
+        let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         cursor.record_page("7", None);
         for _ in 0..20 {
             cursor.record_failure(&Failure::Unavailable("x".into()), 0, 0.5);
@@ -360,13 +360,13 @@ mod tests {
     #[test]
     fn denials_are_retried_quickly_at_first() {
         let denied = Failure::Forbidden("no".into());
-        let mut cursor = Cursor::new(MAX_BACKOFF);
+        let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         // However long the outage was, the first denial after it may clear in a moment.
         for _ in 0..20 {
             cursor.record_failure(&Failure::Unavailable("x".into()), 0, 0.5);
         }
-        assert_eq!(cursor.record_failure(&denied, 0, 0.5), INITIAL_BACKOFF);
-        let (mut elapsed, mut requests) = (INITIAL_BACKOFF, 1);
+        assert_eq!(cursor.record_failure(&denied, 0, 0.5), INITIAL_WATCH_BACKOFF);
+        let (mut elapsed, mut requests) = (INITIAL_WATCH_BACKOFF, 1);
         while elapsed < Duration::from_secs(30) {
             let latest = cursor.clone().record_failure(&denied, 0, 1.0);
             assert!(latest <= Duration::from_secs(2), "{latest:?} after {elapsed:?}");
@@ -385,7 +385,7 @@ mod tests {
         assert_eq!(last, SLOW_RETRY_INTERVAL);
         assert!(requests < 150, "{requests} requests in an hour");
         cursor.record_event("1");
-        assert_eq!(cursor.record_failure(&denied, 0, 0.5), INITIAL_BACKOFF);
+        assert_eq!(cursor.record_failure(&denied, 0, 0.5), INITIAL_WATCH_BACKOFF);
     }
 
     /// Returns the number of requests in each second after an outage of `outage` seconds, for
@@ -400,7 +400,7 @@ mod tests {
         let mut rng = SmallRng::seed_from_u64(1);
         let mut seconds = vec![0; 120];
         for _ in 0..agents {
-            let mut cursor = Cursor::new(MAX_BACKOFF);
+            let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
             cursor.record_page("7", None);
             let mut at = timing::reconnect_delay(known_agents, rng.random()).as_secs_f64();
             let mut send = |at: f64| seconds[(at - outage) as usize] += 1;

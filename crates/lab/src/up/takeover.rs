@@ -17,7 +17,7 @@ use weft_host::text::{join_first, pluralize};
 
 /// Time that the agents get to discover each other.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Background traffic between the pods.
 pub(super) struct Traffic {
@@ -67,7 +67,7 @@ impl Lab {
                     self.agents.len()
                 );
             }
-            sleep(POLL_INTERVAL);
+            sleep(PROGRESS_POLL_INTERVAL);
         }
         self.print_progress(&format!("on {}: agent takeover --all", first.spec.name));
         let mut command = first.spec.command();

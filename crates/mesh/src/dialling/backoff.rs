@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::density::{MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
 
 /// Backoff after the first failed attempt to dial a peer.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const INITIAL_DIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Maximum backoff between attempts to dial a peer, before jitter.
-pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(15);
+pub(crate) const MAX_DIAL_BACKOFF: Duration = Duration::from_secs(15);
 /// Factor by which the dial backoff grows with each consecutive failure.
 const BACKOFF_FACTOR: f64 = 1.6;
 /// Mean interval between dials of the first targets (configured peer addresses) in a list.
@@ -36,8 +36,8 @@ pub fn initial_delay(targets: usize, random: f64) -> Duration {
 /// adds ±50% jitter, so that nodes do not retry in lockstep.
 pub fn retry_delay(failures: u32, random: f64) -> Duration {
     let exponent = i32::try_from(failures.saturating_sub(1).min(64)).unwrap_or(64);
-    let nominal = (INITIAL_BACKOFF.as_secs_f64() * BACKOFF_FACTOR.powi(exponent))
-        .min(MAX_BACKOFF.as_secs_f64());
+    let nominal = (INITIAL_DIAL_BACKOFF.as_secs_f64() * BACKOFF_FACTOR.powi(exponent))
+        .min(MAX_DIAL_BACKOFF.as_secs_f64());
     Duration::from_secs_f64(nominal * (0.5 + random.clamp(0.0, 1.0)))
 }
 
@@ -58,17 +58,17 @@ mod tests {
 
     #[test]
     fn backoff_grows_from_initial_to_max() {
-        assert_eq!(retry_delay(1, 0.5), INITIAL_BACKOFF);
+        assert_eq!(retry_delay(1, 0.5), INITIAL_DIAL_BACKOFF);
         assert_eq!(retry_delay(2, 0.5), Duration::from_millis(400));
-        assert_eq!(retry_delay(100, 0.5), MAX_BACKOFF);
-        assert_eq!(retry_delay(u32::MAX, 0.5), MAX_BACKOFF);
+        assert_eq!(retry_delay(100, 0.5), MAX_DIAL_BACKOFF);
+        assert_eq!(retry_delay(u32::MAX, 0.5), MAX_DIAL_BACKOFF);
     }
 
     proptest! {
         #[test]
         fn is_bounded_and_monotonic(failures in 0..1000u32, random in 0.0..1.0f64) {
             let now = retry_delay(failures, random);
-            prop_assert!(now >= INITIAL_BACKOFF / 2 && now <= MAX_BACKOFF * 3 / 2);
+            prop_assert!(now >= INITIAL_DIAL_BACKOFF / 2 && now <= MAX_DIAL_BACKOFF * 3 / 2);
             prop_assert!(retry_delay(failures + 1, random) >= now);
         }
     }

@@ -10,10 +10,10 @@ use crate::transport::auth::printable;
 use crate::transport::tls::HANDSHAKE_TIMEOUT;
 
 /// How long a handshake with a member counts as recent. A rejected node retries after at most 1.5
-/// times [`crate::dialling::backoff::MAX_BACKOFF`], and gets a response within the handshake
+/// times [`crate::dialling::backoff::MAX_DIAL_BACKOFF`], and gets a response within the handshake
 /// timeout.
 const RECENT_MEMBER_TTL: Duration =
-    crate::dialling::backoff::MAX_BACKOFF.saturating_mul(2).saturating_add(HANDSHAKE_TIMEOUT);
+    crate::dialling::backoff::MAX_DIAL_BACKOFF.saturating_mul(2).saturating_add(HANDSHAKE_TIMEOUT);
 
 /// The last cluster member that authenticated with the cluster key, even if either side then
 /// rejected the other.

@@ -15,11 +15,11 @@ use super::tls::HANDSHAKE_TIMEOUT;
 /// Maximum number of stored handshake rejections.
 const MAX_REJECTIONS: usize = 64;
 /// Time within which a rejected handshake is repeated if the node is still trying to connect. A
-/// rejected node retries after at most 1.5 times [`crate::dialling::backoff::MAX_BACKOFF`], and
-/// gets a response within the handshake timeout. A rejection older than this was therefore not
+/// rejected node retries after at most 1.5 times [`crate::dialling::backoff::MAX_DIAL_BACKOFF`],
+/// and gets a response within the handshake timeout. A rejection older than this was therefore not
 /// repeated.
-const RETRY_WINDOW: Duration =
-    crate::dialling::backoff::MAX_BACKOFF.saturating_mul(2).saturating_add(HANDSHAKE_TIMEOUT);
+const REDIAL_WINDOW: Duration =
+    crate::dialling::backoff::MAX_DIAL_BACKOFF.saturating_mul(2).saturating_add(HANDSHAKE_TIMEOUT);
 
 /// A handshake that this node or the peer rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,7 +108,7 @@ impl RejectionLog {
         is_alive: impl Fn(NodeId) -> bool,
     ) -> Vec<PeerRejection> {
         let repeated = |rejection: &PeerRejection| {
-            now.saturating_duration_since(rejection.last) <= RETRY_WINDOW
+            now.saturating_duration_since(rejection.last) <= REDIAL_WINDOW
         };
         let has_joined = |rejection: &PeerRejection| {
             rejection.code != Failure::CLONE && rejection.node.is_some_and(&is_alive)
@@ -169,7 +169,7 @@ mod tests {
         let mut log = RejectionLog::default();
         log.record(peer(9, 6783, 2), true, &failure(Failure::CLONE), now);
         log.on_connected(NodeId([2; 16]), peer(2, 6783, 2).address);
-        assert_eq!(log.active(now + RETRY_WINDOW * 2, |_| true).len(), 1);
+        assert_eq!(log.active(now + REDIAL_WINDOW * 2, |_| true).len(), 1);
         log.on_connected(NodeId([7; 16]), peer(9, 6783, 2).address);
         assert!(log.active(now, |_| true).is_empty(), "the clone has its own identity now");
     }
@@ -182,8 +182,8 @@ mod tests {
         let is_alive = |node: NodeId| node == NodeId([2; 16]);
         // Not immediately, because a node that has lost the key is only declared dead after a few
         // seconds.
-        assert_eq!(log.active(now + RETRY_WINDOW, is_alive).len(), 1);
-        let later = now + RETRY_WINDOW + Duration::from_secs(1);
+        assert_eq!(log.active(now + REDIAL_WINDOW, is_alive).len(), 1);
+        let later = now + REDIAL_WINDOW + Duration::from_secs(1);
         assert!(log.active(later, is_alive).is_empty());
         assert_eq!(log.active(later, |_| false).len(), 1, "no peer has admitted the node");
     }

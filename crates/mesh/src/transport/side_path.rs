@@ -84,8 +84,8 @@ impl SidePath {
         true
     }
 
-    /// Passes copies of packets that were sent on the socket to the carrier, the callback that can
-    /// also send them over a detour through a third node.
+    /// Passes every outgoing QUIC packet to the `carrier` callback. If the direct path to `to` is
+    /// failing, the callback sends a second copy through a third node.
     pub(super) fn copy_to_carrier<'a>(
         &self,
         to: SocketAddr,

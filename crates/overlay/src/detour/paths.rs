@@ -20,9 +20,9 @@ pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// paths exist or fail. Paths are probed round-robin.
 const MAX_PROBES_PER_ROUND: usize = 8;
 /// How many of the probes in each [`ROUND_INTERVAL`] may go to direct paths that a detour bypasses.
-/// Each such path is probed at most once per [`RECHECK_INTERVAL`].
+/// Each such path is probed at most once per [`PATH_RECHECK_INTERVAL`].
 const MAX_BYPASSED_PROBES: usize = 3;
-const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+const PATH_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of additional, immediate probes per [`ROUND_INTERVAL`] to peers whose path is
 /// suspected to be broken.
 const MAX_SUSPECT_PROBES: usize = 32;
@@ -223,7 +223,7 @@ impl Paths {
         let is_alive = |node: &NodeId| members.is_alive(*node);
         let due = |node: &NodeId| {
             let probed = self.peers.get(node).and_then(|peer| peer.direct.probed);
-            probed.is_none_or(|at| now >= at + RECHECK_INTERVAL - ROUND_INTERVAL / 2)
+            probed.is_none_or(|at| now >= at + PATH_RECHECK_INTERVAL - ROUND_INTERVAL / 2)
         };
         let next = round_robin(&self.detours, self.bypassed_cursor).map(|(node, _)| node);
         let bypassed: Vec<_> =

@@ -31,7 +31,7 @@ use super::key_store::{KEYS_FILE, KeyStore};
 use super::statement;
 
 /// Number of neighbors to which a new statement (a node's signed WireGuard key) is forwarded.
-const FAN_OUT: usize = 4;
+const KEY_GOSSIP_FANOUT: usize = 4;
 /// How long new statements (signed WireGuard keys) are batched before they are forwarded.
 const KEY_BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of signed WireGuard keys in one gossip message. It keeps the message below
@@ -225,7 +225,7 @@ impl KeyExchange {
             let mut others = self.net.neighbors();
             others.retain(|node| Some(*node) != from);
             // This node's own statement goes to all neighbors.
-            let count = if from.is_some() { FAN_OUT } else { usize::MAX };
+            let count = if from.is_some() { KEY_GOSSIP_FANOUT } else { usize::MAX };
             for chunk in keys.chunks(MAX_STATEMENTS_PER_MESSAGE) {
                 let Ok(frame) = Frame::new(&TunnelKeys { keys: chunk.to_vec() }) else { continue };
                 for node in others.choose_multiple(&mut machine::rng(), count) {

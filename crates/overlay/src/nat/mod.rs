@@ -35,7 +35,7 @@ use search::EndpointSearch;
 
 /// Exists in `STATE_DIR` while this node is behind NAT, so that its tunnels survive a restart.
 const NAT_MARKER_FILE: &str = "behind-nat";
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const ENDPOINT_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of neighbors (witnesses) that are queried for the endpoints of peers.
 const MAX_WITNESSES: usize = 3;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -97,7 +97,7 @@ async fn detect(traversal: &NatTraversal) {
     while supports_nat_traversal(&traversal.config, &traversal.underlay)
         && own_virtual_address(&traversal.mesh).is_none()
     {
-        aligned_timer::wait(POLL_INTERVAL).await;
+        aligned_timer::wait(ENDPOINT_SEARCH_INTERVAL).await;
         let own = [traversal.dataplane.addresses(), traversal.underlay.clone()].concat();
         let mut links = traversal.mesh.direct_links();
         links.shuffle(&mut rand::rng());
@@ -133,7 +133,7 @@ async fn detect(traversal: &NatTraversal) {
 async fn locate(traversal: &NatTraversal) {
     let mut search = EndpointSearch::default();
     loop {
-        aligned_timer::wait(POLL_INTERVAL).await;
+        aligned_timer::wait(ENDPOINT_SEARCH_INTERVAL).await;
         let Some(report) =
             traversal.encryption.report().filter(|report| !report.roaming.is_empty())
         else {

@@ -26,7 +26,7 @@ use super::socket::ProbeSocket;
 use super::wire::{MIN_PROBE_LEN, Packet, udp_payload};
 use crate::addresses::{OverlayAddresses, same_family_pair};
 
-const TICK_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of an on-demand tunnel check: enough for three bursts of probes.
 const TUNNEL_CHECK_TIMEOUT: Duration = Duration::from_millis(3300);
 /// Maximum number of received packets that are handled per tick. It bounds the time that a flood on
@@ -210,8 +210,10 @@ pub(crate) async fn run(
     };
     let (me, mut views) = (driver.mesh.me(), driver.mesh.watch());
     let (mut v4, mut v6) = (ProbePort::new(), ProbePort::new());
-    let mut ticks =
-        tokio::time::interval_at(aligned_timer::next(TICK_INTERVAL).into(), TICK_INTERVAL);
+    let mut ticks = tokio::time::interval_at(
+        aligned_timer::next(PROBE_TICK_INTERVAL).into(),
+        PROBE_TICK_INTERVAL,
+    );
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     // The bound addresses and the MTU from which the peers were last derived.
     let mut known = (Vec::new(), 0);

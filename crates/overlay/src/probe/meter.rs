@@ -24,7 +24,7 @@ const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 pub(super) const MAX_REPLY_DELAY: Duration = PROBE_INTERVAL
     .saturating_mul(((WINDOW_SIZE + 1) * MAX_METERED_PEERS / MAX_PROBES_PER_TICK) as u32);
 /// Number of consecutive lost probes after which a path counts as failing.
-const FAILURE_THRESHOLD: usize = 3;
+const PATH_FAILURE_THRESHOLD: usize = 3;
 /// How long the probing of peers continues after the last request of a web UI client.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -98,7 +98,7 @@ impl Meter {
         let lost: Vec<bool> =
             completed.take(WINDOW_SIZE).map(|probe| probe.rtt.is_none()).collect();
         let percent = (100 * lost.iter().filter(|lost| **lost).count()).checked_div(lost.len())?;
-        let failing = lost.starts_with(&[true; FAILURE_THRESHOLD]);
+        let failing = lost.starts_with(&[true; PATH_FAILURE_THRESHOLD]);
         Some(PathStats { rtt, loss_percent: percent as u64, failing })
     }
 

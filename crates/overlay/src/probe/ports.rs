@@ -21,7 +21,7 @@ use weft_proto::wire::v1::{Failure, TunnelPort};
 
 use super::driver::ProbeDriver;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const PEER_PORT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for querying a peer for its VXLAN port. A running agent responds within this time.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between two queries for one peer's VXLAN port. Peers are queried rarely: the
@@ -58,7 +58,7 @@ pub(crate) async fn poll_peers(
     // When each peer was last queried.
     let mut last_queried = BTreeMap::<NodeId, Instant>::new();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(PEER_PORT_POLL_INTERVAL).await;
         let lost = driver.lost_peers(&mesh.view());
         last_queried.retain(|node, at| lost.contains_key(node) && at.elapsed() < REQUERY_INTERVAL);
         ports.send_modify(|ports| ports.retain(|node, _| lost.contains_key(node)));

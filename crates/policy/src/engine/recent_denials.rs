@@ -7,7 +7,7 @@ use weft_proto::api::flows::{Flow, FlowDenial, FlowEndpoint};
 use crate::nflog::{Cause, DeniedPacket, protocol_name};
 use crate::state::Direction;
 
-const MAX_ENTRIES: usize = 256;
+const MAX_RECENT_DENIALS: usize = 256;
 /// Maximum number of recently denied flows to keep per source. It keeps a scanning pod from
 /// evicting the entries of other sources.
 const MAX_ENTRIES_PER_SOURCE: usize = 32;
@@ -45,7 +45,7 @@ impl RecentDenials {
         let same_source = |entry: &Entry| entry.drop.from == drop.from;
         if self.0.iter().filter(|entry| same_source(entry)).count() >= MAX_ENTRIES_PER_SOURCE {
             self.0.remove(self.0.iter().position(same_source).unwrap_or_default());
-        } else if self.0.len() >= MAX_ENTRIES {
+        } else if self.0.len() >= MAX_RECENT_DENIALS {
             self.0.remove(0);
         }
         self.0.push(entry);
@@ -130,6 +130,6 @@ mod tests {
             (Some(999), Some(80))
         );
         (0..=255).for_each(|from| recent.add(denied(from, (0, 1)), now));
-        assert_eq!(recent.0.len(), MAX_ENTRIES);
+        assert_eq!(recent.0.len(), MAX_RECENT_DENIALS);
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::world::World;
 
 const SEED: u64 = 7;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CONVERGENCE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of initial peers that every node is configured with, as it would be with the voters.
 const INITIAL_PEER_COUNT: usize = 3;
 
@@ -83,7 +83,7 @@ pub fn measure_join(world: &mut World) -> ScenarioResult {
     world.start_tasks(host);
     let (node, mut own) = (world.hosts[host].me, None);
     let start = world.now;
-    let all = world.run_until(POLL_INTERVAL, Duration::from_secs(120), |world| {
+    let all = world.run_until(CONVERGENCE_POLL_INTERVAL, Duration::from_secs(120), |world| {
         let known = || world.hosts.iter().all(|h| h.me == node || h.considers_alive(node));
         if own.is_none() && world.hosts[host].routed_count() >= host {
             own = Some(world.now - start);
@@ -101,7 +101,7 @@ pub fn measure_crash(world: &mut World) -> ScenarioResult {
     world.reset_counters();
     let node = world.hosts[host].me;
     world.hosts[host].up = false;
-    let dead = world.run_until(POLL_INTERVAL, Duration::from_secs(120), |world| {
+    let dead = world.run_until(CONVERGENCE_POLL_INTERVAL, Duration::from_secs(120), |world| {
         world.hosts.iter().all(|h| h.me == node || !h.considers_alive(node))
     });
     world.measurements(1.0, dead)
@@ -129,9 +129,10 @@ pub fn measure_heal(world: &mut World) -> ScenarioResult {
     world.reset_counters();
     // Every node keeps dialing its initial peers, half of which are on the other side.
     (0..world.hosts.len()).for_each(|host| world.dial_targets(host));
-    let healed = world.run_until(POLL_INTERVAL * 4, Duration::from_secs(300), |world| {
-        world.hosts.iter().filter(|h| h.up).all(|h| h.routed_count() + 1 >= living)
-    });
+    let healed =
+        world.run_until(CONVERGENCE_POLL_INTERVAL * 4, Duration::from_secs(300), |world| {
+            world.hosts.iter().filter(|h| h.up).all(|h| h.routed_count() + 1 >= living)
+        });
     let mut result = world.measurements(1.0, healed);
     result.own_seconds = partitioned.map(|a| a.as_secs_f64());
     result
@@ -148,7 +149,7 @@ pub fn measure_cold_start(nodes: usize) -> ScenarioResult {
     for host in 0..nodes {
         world.start_tasks(host);
     }
-    let known = world.run_until(POLL_INTERVAL * 4, Duration::from_secs(300), |world| {
+    let known = world.run_until(CONVERGENCE_POLL_INTERVAL * 4, Duration::from_secs(300), |world| {
         world.hosts.iter().all(|h| h.routed_count() + 1 >= nodes)
     });
     world.measurements(1.0, known)

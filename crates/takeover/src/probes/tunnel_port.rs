@@ -26,7 +26,7 @@ use weft_proto::settings::EncryptionMode;
 use super::{Request, call, sample_peers};
 
 /// Maximum number of attempts to receive test datagrams from a peer on this node's tunnel port.
-const MAX_ROUNDS: usize = 3;
+const MAX_PROBE_ROUNDS: usize = 3;
 /// Number of small and of full-size datagrams per round.
 const DATAGRAMS_PER_SIZE: usize = 2;
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -137,7 +137,7 @@ pub(crate) async fn check(config: &Config, mesh: &MeshHandle) -> Vec<String> {
         }
     }
     let mut arrived = BTreeSet::new();
-    for _ in 0..MAX_ROUNDS {
+    for _ in 0..MAX_PROBE_ROUNDS {
         let requests = pending.iter().map(|probe| async move {
             let request = Request::SendDatagrams { nonce: probe.nonce, size: probe.size };
             let size: Option<u32> = call(mesh, probe.peer, &request, CALL_TIMEOUT).await?;

@@ -14,7 +14,7 @@ use super::kernel::cpu_time_of;
 pub(super) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of seed nodes, which the others connect to first and which bootstrap the cluster.
 pub(super) const SEED_NODES: usize = 5;
-const SETTLE_TIME: Duration = Duration::from_secs(15);
+const WARMUP_PERIOD: Duration = Duration::from_secs(15);
 /// Additional settle time per agent, because startup includes the first full-size probe of every
 /// path.
 const SETTLE_TIME_PER_AGENT: Duration = Duration::from_millis(500);
@@ -125,7 +125,7 @@ pub(crate) fn measure(nodes: usize) -> Result<LivingRow> {
     wait_for_routes(&cluster, nodes, nodes - 1)?;
     let routed_s = start.elapsed().as_secs_f64();
     // Sleep instead of polling, because this measures the idle state.
-    std::thread::sleep(SETTLE_TIME + SETTLE_TIME_PER_AGENT * u32::try_from(nodes)?);
+    std::thread::sleep(WARMUP_PERIOD + SETTLE_TIME_PER_AGENT * u32::try_from(nodes)?);
     let sample = || (1..=nodes).map(|number| usage(&cluster, number)).collect::<Result<Vec<_>>>();
     let planes = || -> Result<Duration> {
         let pid = |number| -> Result<i32> { Ok(cluster.node(number).agent()?.pid()) };

@@ -32,7 +32,7 @@ const STRIDE: usize = 7919;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the idle measurement, so that unused connections are closed. The simulated mesh
 /// does the same.
-const SETTLE_TIME: Duration = Duration::from_secs(45);
+const WARMUP_PERIOD: Duration = Duration::from_secs(45);
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
 /// Above this utilization of all CPUs, timings reflect CPU contention rather than the protocol.
 const MAX_CPU_UTILIZATION: f64 = 0.9;
@@ -212,7 +212,7 @@ fn run_scenarios(row: &mut QuicRow) -> Result<()> {
     row.known_s = Some(started.elapsed().as_secs_f64());
 
     // Sleep instead of polling, because this measures the idle state.
-    std::thread::sleep(SETTLE_TIME);
+    std::thread::sleep(WARMUP_PERIOD);
     let (busy, sent) = measure_load(MEASUREMENT_WINDOW)?;
     row.sent = Some(sent / nodes as f64);
     row.cpu_percent = Some(busy * 100.0 / nodes as f64);

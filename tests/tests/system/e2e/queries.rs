@@ -14,7 +14,7 @@ use crate::e2e::reachability;
 
 const QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// An unanswered query is repeated after this time, to measure when responses resume.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const QUERY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The C library's resolver tries twice and waits five seconds each time. After that, a pod's
 /// lookup fails.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ impl Queries {
                 query_count += 1;
                 let start = Instant::now();
                 while let Err(error) =
-                    reachability::query_udp_within(RETRY_INTERVAL, &from, server, "hostname")
+                    reachability::query_udp_within(QUERY_RETRY_INTERVAL, &from, server, "hostname")
                 {
                     let waited = start.elapsed();
                     ensure!(

@@ -1,7 +1,7 @@
 //! Tests of network policy with real packets. They store objects in an API server, try connections
 //! between the pods of three nodes, and compare every cell of the resulting matrix with a literal
 //! reading of the API specification. `WEFT_POLICY_CASES=200` sets the number of cases. By default,
-//! as many run as fit into [`TIME_BUDGET`].
+//! as many run as fit into [`RANDOM_CASES_TIME_LIMIT`].
 
 mod cases;
 mod faults;
@@ -21,7 +21,7 @@ use weft_tests::seeded_rng::SeededRng;
 use weft_tests::{Result, env};
 
 /// Time to spend on cases when their number is not set.
-const TIME_BUDGET: Duration = Duration::from_secs(15);
+const RANDOM_CASES_TIME_LIMIT: Duration = Duration::from_secs(15);
 /// Number of cases in the dual-stack and IPv6-only runs.
 const IPV6_CASE_COUNT: usize = 12;
 /// A run continues, up to this many cases, while its random policies have denied no connection.
@@ -233,7 +233,8 @@ fn run_truth_table(mut lab: PolicyLab, mut rng: SeededRng, case_count: Option<us
     let first = oracle::check(&mut lab, "without policies")?;
     assert_eq!(first.cells, first.open, "without policies everything is open");
     let (mut cells, mut open, mut case, mut reused) = (0, 0, 0, 0);
-    while case_count.map_or(start.elapsed() < TIME_BUDGET, |case_count| case < case_count)
+    while case_count
+        .map_or(start.elapsed() < RANDOM_CASES_TIME_LIMIT, |case_count| case < case_count)
         || (open == cells && case < MAX_CASES_WITHOUT_DENIAL)
     {
         case += 1;
@@ -349,7 +350,7 @@ fn plan(lab: &PolicyLab) -> Plan {
 }
 
 /// Pairwise test of all values of all NetworkPolicy fields. `WEFT_POLICY_CASES=all` runs every
-/// case. By default, a random sample runs for [`TIME_BUDGET`].
+/// case. By default, a random sample runs for [`RANDOM_CASES_TIME_LIMIT`].
 #[test]
 fn every_field_and_every_pair() -> Result {
     let every = std::env::var("WEFT_POLICY_CASES").is_ok_and(|text| text == "all");
@@ -379,7 +380,7 @@ fn every_field_and_every_pair() -> Result {
     let start = Instant::now();
     let (mut done, mut cells, mut open) = (0, 0, 0);
     for case in &cases {
-        if !every && start.elapsed() > TIME_BUDGET && open < cells {
+        if !every && start.elapsed() > RANDOM_CASES_TIME_LIMIT && open < cells {
             break;
         }
         lab.api.put(&case.policy)?;

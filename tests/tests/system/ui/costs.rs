@@ -11,7 +11,7 @@ use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 use super::{UiProcess, flows};
 
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const BROWSER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints the agents' CPU usage while the `viewers` send requests in a loop.
 fn measure(what: &str, cluster: &Cluster, viewers: &[&(dyn Fn() -> Result + Sync)]) -> Result {
@@ -87,7 +87,7 @@ fn web_ui_cost() -> Result {
     let map = || poll_map(&ui);
     let poll = |path: &str| {
         ensure!(ui.get(path)?.code == 200, "{path}");
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(BROWSER_POLL_INTERVAL);
         Ok(())
     };
     let flows = || poll("/v1/flows?all=true");
@@ -106,7 +106,7 @@ fn flow_rate_cost_with_fifty_thousand_connections() -> Result {
     let (cluster, _pods) = flows::start_with_many_connections()?;
     let poll = || {
         ensure!(cluster.node(1).request("GET", "/v1/flows", b"")?.code == 200);
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(BROWSER_POLL_INTERVAL);
         Ok(())
     };
     measure("no requests", &cluster, &[])?;

@@ -37,7 +37,7 @@ struct TailCache(VecDeque<Entry>);
 impl TailCache {
     /// Maximum number of cached Raft log entries. It matches the maximum size of a replication
     /// batch.
-    const MAX_ENTRIES: usize = 64;
+    const MAX_CACHED_ENTRIES: usize = 64;
 
     fn append(&mut self, entries: Vec<Entry>) {
         let next = self.0.back().map(|last| last.log_id.index + 1);
@@ -45,7 +45,7 @@ impl TailCache {
             self.0.clear();
         }
         self.0.extend(entries);
-        self.0.drain(..self.0.len().saturating_sub(Self::MAX_ENTRIES));
+        self.0.drain(..self.0.len().saturating_sub(Self::MAX_CACHED_ENTRIES));
     }
 
     /// Returns the Raft log entries in an index range if all of them are cached.

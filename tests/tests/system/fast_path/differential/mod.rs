@@ -15,7 +15,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use weft_tests::{Result, env};
 
 use self::history::{History, Record};
-use self::plan::{BATCH_SIZE, Batch};
+use self::plan::{Batch, HISTORIES_PER_BATCH};
 use self::testbed::Testbed;
 
 const DEFAULT_SEED: u64 = 1;
@@ -86,7 +86,7 @@ fn count_differences(seed: u64, size: usize) -> Result<usize> {
         off.forwarded,
         batch.events
     );
-    if differences == 0 && size == BATCH_SIZE {
+    if differences == 0 && size == HISTORIES_PER_BATCH {
         ensure!(failed * 4 < steps().count(), "too many steps fail for a meaningful comparison");
         let mut counts = auto.forwarded.iter().zip(&off.forwarded);
         ensure!(
@@ -101,11 +101,11 @@ fn count_differences(seed: u64, size: usize) -> Result<usize> {
 fn applications_see_the_same_with_and_without_the_fast_path() -> Result {
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
-    let total = env::number("WEFT_HISTORIES").unwrap_or(BATCH_SIZE);
+    let total = env::number("WEFT_HISTORIES").unwrap_or(HISTORIES_PER_BATCH);
     let seeds = env::number("WEFT_SEED").unwrap_or(DEFAULT_SEED)..;
     let mut differences = 0;
-    for (done, seed) in (0..total).step_by(BATCH_SIZE).zip(seeds) {
-        differences += count_differences(seed, BATCH_SIZE.min(total - done))?;
+    for (done, seed) in (0..total).step_by(HISTORIES_PER_BATCH).zip(seeds) {
+        differences += count_differences(seed, HISTORIES_PER_BATCH.min(total - done))?;
     }
     ensure!(differences == 0, "{differences} of {total} histories differ");
     Ok(())

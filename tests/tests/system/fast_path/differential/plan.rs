@@ -7,7 +7,7 @@ use weft_tests::seeded_rng::SeededRng;
 use crate::fast_path::marks::{MarkRules, Tool};
 use crate::fast_path::mtu::OVERSIZED_PAYLOAD_LEN;
 
-pub(super) const BATCH_SIZE: usize = 100;
+pub(super) const HISTORIES_PER_BATCH: usize = 100;
 /// Server port of the first history. Each further history uses the next port.
 pub(super) const FIRST_PORT: u16 = 7000;
 /// For each pod: its node, and whether its MTU is smaller than the tunnel's.
@@ -108,7 +108,7 @@ fn pick<T: Copy>(rng: &mut SeededRng, choices: &[T]) -> T {
 }
 
 fn port_range(rng: &mut SeededRng, length: usize) -> RangeInclusive<u16> {
-    let first = FIRST_PORT + rng.below(BATCH_SIZE - length) as u16;
+    let first = FIRST_PORT + rng.below(HISTORIES_PER_BATCH - length) as u16;
     first..=first + length as u16 - 1
 }
 
