@@ -7,7 +7,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(cd "$here/../.." && pwd)
 seconds=${MUTANT_SECONDS:-120}
 # Reuse the dependencies that `make sim` and `make test` have built.
-export CARGO_TARGET_DIR=${MUTANT_TARGET:-$root/target} CARGO_INCREMENTAL=1
+export CARGO_TARGET_DIR=${MUTANT_TARGET:-$root/target}
 # Use a fixed path, so that only patched crates are rebuilt. It is outside the checkout, whose cargo
 # configuration would otherwise apply twice.
 copy=${TMPDIR:-/tmp}/weft-mutants-$(cksum <<<"$root" | cut -d' ' -f1)
@@ -22,13 +22,12 @@ git -C "$root" worktree add --quiet --detach "$copy" HEAD
 cd "$copy"
 
 # Builds the simulator and prints the test binary's path. weft's crates are unoptimized, because
-# build time dominates.
+# build time dominates, except for two that no mutant changes and that the simulator uses heavily.
+# The number of codegen units differs from `make test-quick`, so that cargo never reuses a mutant there.
 build() {
-    local overrides=()
-    for crate in agent ipam host mesh cluster sim; do
-        overrides+=(--config "profile.release.package.weft-$crate.opt-level=0")
-    done
-    cargo "${overrides[@]}" \
+    cargo --config .cargo/quick.toml --config profile.release.codegen-units=128 \
+        --config profile.release.package.weft-proto.opt-level=1 \
+        --config profile.release.package.weft-dataplane.opt-level=1 \
         test --release --locked --quiet -p weft-sim --lib --no-run --message-format=json-render-diagnostics \
         2>"$logs/build.log" | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -1
 }
