@@ -95,6 +95,12 @@ const TARGET_ALIASES: &[(&str, &str)] = &[
     ("weft_agent::diagnose", "weft_diagnose"),
     ("weft_agent::flows", "weft_diagnose::flows"),
     ("weft_agent::nodes::encryption", "weft_dataplane::wireguard"),
+    ("weft_agent::nodes::founding", "weft_overlay::bootstrap"),
+    ("weft_agent::nodes::grow", "weft_agent::grow"),
+    ("weft_agent::nodes::overlay", "weft_overlay::addresses"),
+    ("weft_agent::nodes::own_address", "weft_pods::own_address"),
+    ("weft_agent::nodes::probing", "weft_overlay::probe"),
+    ("weft_agent::nodes::remove", "weft_overlay::membership"),
     ("weft_agent::nodes", "weft_overlay"),
     ("weft_agent::ipam_service", "weft_cluster::leases"),
     ("weft_agent::kube", "weft_kube"),
@@ -141,6 +147,10 @@ mod tests {
         assert!(all.would_enable("weft_overlay::detour", &L::DEBUG.into_level().unwrap()));
         assert!(all.would_enable("weft_controller::round", &L::TRACE.into_level().unwrap()));
         assert!(!all.would_enable("weft_kube", &L::ERROR.into_level().unwrap()));
+        assert_eq!(
+            resolve_target("weft_agent::nodes::probing::ports"),
+            "weft_overlay::probe::ports"
+        );
         // Same behavior as other programs that read `RUST_LOG`.
         assert_eq!(parse_targets(",").unwrap().default_level(), Some(L::ERROR));
         assert_eq!(parse_targets("hyper=warn").unwrap().default_level(), None);
