@@ -7,6 +7,7 @@ use k8s_openapi::ByteString;
 use kube::client::ConfigExt;
 use kube::config::{AuthInfo, Cluster, Kubeconfig, KubeconfigError};
 use secrecy::ExposeSecret;
+use serde_json::{Value, json};
 
 use super::access::{
     Access, AccessError, Identity, TokenFile, bearer, certificates, private_key, server_name,
@@ -34,21 +35,40 @@ pub(crate) fn read(path: &Path) -> Result<Access, AccessError> {
 
 /// Reads one file, and resolves its relative paths.
 fn load(path: &Path) -> Result<Kubeconfig, AccessError> {
-    // Accept only UTF-8, because kube panics on a truncated UTF-16 file.
-    std::fs::read_to_string(path).map_err(|e| e.to_string())?;
-    let mut file = Kubeconfig::read_from(path).map_err(|error| match error {
-        KubeconfigError::ReadConfig(cause, _) => cause.to_string(),
-        // The first line says what is wrong and where. The rest would quote the file, which
-        // contains secrets.
-        other => other.to_string().lines().next().unwrap_or_default().to_owned(),
-    })?;
-    unset_blank_fields(&mut file, path.parent().unwrap_or(Path::new("/")));
+    let text = std::fs::read_to_string(path).map_err(|e| e.to_string())?;
+    let text = text.trim_start_matches('\u{feff}');
+    let parsed = Kubeconfig::from_yaml(text).or_else(|error| parse_used_fields(text).ok_or(error));
+    // The first line says what is wrong and where. The rest would quote the file, which contains
+    // secrets.
+    let mut file =
+        parsed.map_err(|e| e.to_string().lines().next().unwrap_or_default().to_owned())?;
+    normalize_fields(&mut file, path.parent().unwrap_or(Path::new("/")));
     Ok(file)
 }
 
-/// Treats blank strings as unset, as kubectl does. Tools that write kubeconfigs leave unset fields
-/// empty. kube has already resolved empty paths to `dir`.
-fn unset_blank_fields(file: &mut Kubeconfig, dir: &Path) {
+/// Parses a kubeconfig without its extensions and the settings of its credential plugins. The agent
+/// uses neither, and kube is stricter about them than kubectl.
+fn parse_used_fields(text: &str) -> Option<Kubeconfig> {
+    let mut file: Value = serde_saphyr::from_str(text).ok()?;
+    file.as_object_mut()?.retain(|key, _| key != "extensions" && key != "preferences");
+    for (list, field) in [("clusters", "cluster"), ("contexts", "context"), ("users", "user")] {
+        let entries = file.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+        for entry in entries.filter_map(|entry| entry.get_mut(field)?.as_object_mut()) {
+            entry.remove("extensions");
+            // Keep an empty plugin, so that the current user is still rejected if it needs one.
+            for (plugin, empty) in [("exec", json!({})), ("auth-provider", json!({"name": ""}))] {
+                if let Some(settings) = entry.get_mut(plugin).filter(|it| !it.is_null()) {
+                    *settings = empty;
+                }
+            }
+        }
+    }
+    Kubeconfig::from_yaml(&file.to_string()).ok()
+}
+
+/// Resolves paths relative to `dir`, and treats blank strings as unset, as kubectl does. Tools that
+/// write kubeconfigs leave unset fields empty.
+fn normalize_fields(file: &mut Kubeconfig, dir: &Path) {
     let mut texts = vec![&mut file.current_context];
     let mut paths = Vec::new();
     for cluster in file.clusters.iter_mut().filter_map(|it| it.cluster.as_mut()) {
@@ -68,7 +88,8 @@ fn unset_blank_fields(file: &mut Kubeconfig, dir: &Path) {
         text.take_if(|text| text.trim().is_empty());
     }
     for path in paths {
-        path.take_if(|path| dir.join("").as_os_str() == path.as_str());
+        let given = path.take().filter(|path| !path.is_empty());
+        *path = given.map(|path| dir.join(path).display().to_string());
     }
 }
 
@@ -223,6 +244,28 @@ mod tests {
         assert!(skipped.config.accept_invalid_certs);
         let system = access_for("", "").unwrap().config;
         assert!(!system.accept_invalid_certs && system.root_cert.is_none());
+    }
+
+    #[test]
+    fn malformed_fields_that_the_agent_does_not_use_are_ignored() {
+        let file = |other: &str, current: &str| {
+            read_text(&format!(
+                "current-context: c\nclusters: [{{name: k, cluster: {{server: \"https://a:1\"}}}}]\n\
+                 users: [{{name: u, user: {{token: t}}}}, {{name: other, user: {{{other}}}}}]\n\
+                 contexts: [{{name: c, context: {{cluster: k, user: {current}}}}}]\n",
+            ))
+        };
+        for plugin in [
+            r#"exec: {command: x, interactiveMode: ""}"#,
+            "exec: {command: x, env: [{name: A, value: null}]}",
+            "auth-provider: {config: {a: null}}",
+        ] {
+            let headers = prepared_request(file(plugin, "u").unwrap(), "/").1;
+            assert_eq!(headers[0].1, "Bearer t", "{plugin}");
+            assert!(file(plugin, "other").err().unwrap().contains("not supported"), "{plugin}");
+        }
+        access_for("token: t", "extensions: [{name: x}]").unwrap();
+        assert!(access_for("token: [t]", "extensions: [{name: x}]").is_err());
     }
 
     /// Matches kubectl, and matters on a node whose token expires.
