@@ -103,6 +103,11 @@ impl Encryption {
         *lock(&self.endpoint_guesses) = guesses;
     }
 
+    /// Returns the handle of the WireGuard driver, if the driver runs.
+    pub(crate) fn driver(&self) -> Option<&WireGuardHandle> {
+        self.kernel.as_ref()
+    }
+
     /// Returns the WireGuard driver's latest report, if the driver runs.
     pub fn report(&self) -> Option<Arc<WireGuardReport>> {
         self.kernel.as_ref().map(WireGuardHandle::report)

@@ -160,7 +160,7 @@ impl Overlay {
             ipam: ipam.clone(),
             conditions: conditions.clone(),
             table,
-            awaited_tunnels: awaits_tunnels.then(|| encryption.clone()),
+            awaited_tunnels: encryption.driver().filter(|_| awaits_tunnels).cloned(),
             publish: inputs.publish_routes,
         };
         tasks.add(writer::run(writer, detours.detours.subscribe()));

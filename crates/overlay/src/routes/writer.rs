@@ -12,6 +12,7 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
 use weft_dataplane::intent::Routes;
+use weft_dataplane::wireguard::WireGuardHandle;
 use weft_health::Conditions;
 use weft_health::disk_space::state_dir_unwritable;
 use weft_host::machine::{self, spawn_in};
@@ -26,7 +27,6 @@ use super::RouteTable;
 use super::detours::Detours;
 use super::tunnel_wait::TunnelWait;
 use crate::peers::{PEERS_FILE, PeerCache, departed, save_cooldown};
-use crate::wireguard::Encryption;
 
 /// Minimum interval between two reads of the mesh view. In a large cluster some member record
 /// changes all the time, and few of these changes matter here.
@@ -45,7 +45,7 @@ pub(crate) struct RouteWriter {
     pub(crate) conditions: Arc<Conditions>,
     pub(crate) table: watch::Sender<RouteTable>,
     /// Set if the routes to a peer must wait for its WireGuard tunnel. See [`TunnelWait`].
-    pub(crate) awaited_tunnels: Option<Arc<Encryption>>,
+    pub(crate) awaited_tunnels: Option<WireGuardHandle>,
     /// Passes new routes to the data plane.
     pub(crate) publish: Box<dyn Fn(Routes) + Send + Sync>,
 }
@@ -201,7 +201,7 @@ impl<'a> Follower<'a> {
             let table = self.writer.table.borrow();
             (Arc::clone(&table.peers), !table.unknown.is_empty())
         };
-        if let Some(report) = self.writer.awaited_tunnels.as_ref().and_then(|it| it.report()) {
+        if let Some(report) = self.writer.awaited_tunnels.as_ref().map(WireGuardHandle::report) {
             self.tunnel_wait.withhold_routes(
                 Arc::make_mut(&mut peers),
                 &report.live,
