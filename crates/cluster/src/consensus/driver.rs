@@ -33,6 +33,9 @@ const MAX_LEARNER_LAG: u64 = 64;
 /// Time after which the leader reassigns a bootstrap seat (an initial voter slot) that no node has
 /// claimed.
 const VACANT_SEAT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time that the first leader waits for the other initial voters before it creates the
+/// ledger.
+const INITIAL_VOTERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State that the Raft leader keeps about voters and learners between reconcile passes.
 #[derive(Debug, Default)]
@@ -43,6 +46,8 @@ pub(super) struct LeaderState {
     pub(super) failed_learners: BTreeMap<NodeId, (Instant, u32)>,
     /// Since when no membership change has been needed.
     stable_since: Option<Instant>,
+    /// Since when this node has been the leader of a cluster without a ledger.
+    bootstrapping_since: Option<Instant>,
 }
 
 /// Returns the backoff before retrying a node that has failed as a learner `failures` times. After
@@ -85,7 +90,10 @@ pub(crate) async fn run_leader_loop(core: Arc<Core>) {
             continue;
         }
         if core.replication.replica.head().cluster.is_none() {
-            core.bootstrap_ledger(&running).await;
+            let waited = state.bootstrapping_since.get_or_insert_with(Instant::now).elapsed();
+            if waited >= INITIAL_VOTERS_TIMEOUT || !core.is_initial_voter_pending(&running) {
+                core.bootstrap_ledger(&running).await;
+            }
             continue;
         }
         // This loop awaits its changes, so a joint membership here was left incomplete by a former
@@ -139,6 +147,16 @@ impl Core {
         seated.chain(others).collect()
     }
 
+    /// Returns true if a node that answered this node's bootstrap query does not respond as a voter
+    /// yet. Once the ledger exists, that node would no longer take its seat, and the cluster would
+    /// tolerate one failure fewer until the leader replaces the seat.
+    fn is_initial_voter_pending(&self, running: &RunningEngine) -> bool {
+        let seats = &self.voting.seats;
+        let mut others =
+            self.bootstrap.plan.seats.keys().filter(|id| **id != running.seated.raft_id);
+        others.any(|id| seats.get(*id).is_some() && !seats.is_responsive(*id))
+    }
+
     async fn bootstrap_ledger(&self, running: &RunningEngine) {
         let op = Op::Bootstrap {
             cluster: ClusterId(weft_host::machine::rng().random()),
@@ -174,7 +192,7 @@ impl Core {
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<RaftId> = membership.voter_ids().collect_tree();
         let me = running.seated.raft_id;
-        let LeaderState { unresponsive, failed_learners, stable_since } = state;
+        let LeaderState { unresponsive, failed_learners, stable_since, .. } = state;
         // A seat that is added again gets a fresh timeout. A node that is now a voter has caught
         // up, so its failures are cleared.
         unresponsive.retain(|id, _| membership.get_node(id).is_some());

@@ -39,6 +39,41 @@ async fn three_nodes_bootstrap_one_cluster_and_a_fourth_follows() {
     assert!(nodes.iter().all(|n| n.h().rejected_count() == 0));
 }
 
+/// Two nodes can elect a leader while the third sleeps between its bootstrap queries.
+#[tokio::test(start_paused = true)]
+async fn a_new_cluster_tolerates_a_failure_in_any_start_order() {
+    for (first, delay_ms) in (0..3).flat_map(|first| [50, 150, 190, 350].map(|ms| (first, ms))) {
+        let world = World::default();
+        let mut nodes = Vec::new();
+        for (n, address) in (1..=3).zip(ABC.iter().cycle().skip(first)) {
+            nodes.push(world.started(n, seats(ABC, address)).await);
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        }
+        all_joined(&nodes).await;
+        for node in &nodes {
+            let is_seated = node.h().core.running().is_some();
+            assert!(is_seated, "{} has no vote: first {first}, {delay_ms} ms apart", node.name);
+        }
+        world.stop(&mut nodes[2]).await;
+        assert_eq!(nodes[0].acquire().await.len(), 1);
+        for node in &mut nodes {
+            world.stop(node).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_dies_during_the_bootstrap_does_not_block_it() {
+    let world = World::default();
+    let mut nodes = world.cluster(ABC).await;
+    until("all seats are taken", || nodes.iter().all(|n| n.h().core.running().is_some())).await;
+    assert!(nodes.iter().all(|n| n.h().ledger().cluster().is_none()));
+    // Without the node that starts the first election, another one must wait for it as the leader.
+    let first_seat = (0..3).min_by_key(|n| nodes[*n].h().core.bootstrap.plan.own_seat).unwrap();
+    world.stop(&mut nodes.remove(first_seat)).await;
+    all_joined(&nodes).await;
+}
+
 /// The latency exceeds the heartbeat interval, as on a satellite link.
 #[tokio::test(start_paused = true)]
 async fn voters_commit_over_high_latency_links() {
