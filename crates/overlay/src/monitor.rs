@@ -24,7 +24,7 @@ use crate::kernel_check::KernelChecker;
 use crate::peer_diagnostics::{self, add_firewall_hint, no_underlay_condition};
 use crate::probe::driver::ProbeDriver;
 use crate::probe::{Fault, SOURCE_PORTS, Verdict, ports};
-use crate::routes::RouteTable;
+use crate::routes::{RouteTable, next_hop};
 use crate::wireguard::{Encryption, mark_encrypted, with_encryption};
 
 /// Reads the other parts of the overlay for `agent status`. It has no state of its own.
@@ -202,8 +202,7 @@ impl OverlayMonitor {
 
     /// Returns true if encryption is required, but no WireGuard tunnel to `peer` or its relay works.
     pub fn lacks_required_tunnel(&self, peer: NodeId) -> bool {
-        let relay = self.routes.borrow().peers.get(&peer).and_then(|peer| peer.relay);
-        let next_hop = relay.map_or(peer, |relay| relay.node);
+        let next_hop = next_hop(&self.routes.borrow().peers, peer);
         self.config.encryption == EncryptionMode::Require
             && !self.encryption.report().is_some_and(|report| report.live.contains(&next_hop))
     }

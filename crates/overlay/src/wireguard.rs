@@ -33,7 +33,7 @@ use crate::encryption::exchange::KeyExchange;
 use crate::encryption::plaintext_fallback::PlaintextFallback;
 use crate::peer_diagnostics::add_firewall_hint;
 use crate::probe::driver::ProbeDriver;
-use crate::routes::RouteTable;
+use crate::routes::{RouteTable, next_hop};
 
 const TUNNEL_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -324,8 +324,7 @@ pub(crate) async fn follow(tunnels: TunnelSync) {
                 |node: &NodeId| report.unused.contains(node) && lost.contains_key(node);
             // Both hops of a detour are ordinary tunnels.
             let relayed = |node: &NodeId| {
-                let relay = applied.peers.get(node).and_then(|peer| peer.relay);
-                relay.is_some_and(|relay| report.live.contains(&relay.node))
+                report.live.contains(&next_hop(&applied.peers, *node))
                     && exchange.key_of(*node).is_some()
             };
             let is_exempt = |node: &NodeId| {

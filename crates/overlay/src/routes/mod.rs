@@ -31,6 +31,11 @@ pub(crate) struct RouteTable {
     pub(crate) unknown: ActiveSince<NodeId>,
 }
 
+/// Returns the node to which packets for `node` are sent: its relay, or else the node itself.
+pub(crate) fn next_hop(peers: &BTreeMap<NodeId, PeerIntent>, node: NodeId) -> NodeId {
+    peers.get(&node).and_then(|peer| peer.relay).map_or(node, |relay| relay.node)
+}
+
 /// Returns the peers with their blocks, and the block owners whose address is not known. `own`
 /// holds this node's underlay addresses. Two nodes need only one address family in common.
 pub fn peers(

@@ -12,6 +12,8 @@ use weft_health::PEER_GRACE_PERIOD;
 use weft_host::active_since::ActiveSince;
 use weft_proto::id::NodeId;
 
+use super::next_hop;
+
 /// Tracks the peers whose routes wait for the first WireGuard handshake.
 #[derive(Debug, Default)]
 pub(super) struct TunnelWait {
@@ -21,26 +23,34 @@ pub(super) struct TunnelWait {
 }
 
 impl TunnelWait {
-    /// Removes the blocks of the peers that still wait for their tunnel. The peers themselves stay,
-    /// so that their packets are accepted. `live` lists the peers with a working tunnel.
+    /// Ends the wait of each peer whose next hop is in `live`, the nodes with a working tunnel.
+    /// Returns true if some wait has ended.
     ///
     /// The wait ends after [`PEER_GRACE_PERIOD`] at the latest, because the previous network may
-    /// not encrypt, and because a peer may be reachable only through a relay.
-    pub(super) fn withhold_routes(
+    /// not encrypt.
+    pub(super) fn update(
         &mut self,
-        peers: &mut BTreeMap<NodeId, PeerIntent>,
+        peers: &BTreeMap<NodeId, PeerIntent>,
         live: &BTreeSet<NodeId>,
         now: Instant,
-    ) {
-        self.routed
-            .extend(live.iter().copied().chain(self.waiting.active_for(PEER_GRACE_PERIOD, now)));
+    ) -> bool {
         self.routed.retain(|node| peers.contains_key(node));
-        let mut waiting = Vec::new();
-        for (node, peer) in peers.iter_mut().filter(|(node, _)| !self.routed.contains(node)) {
-            peer.blocks.clear();
-            waiting.push(*node);
-        }
+        let unrouted = peers.keys().copied().filter(|node| !self.routed.contains(node));
+        let (ready, waiting): (Vec<_>, Vec<_>) = unrouted.partition(|node| {
+            live.contains(&next_hop(peers, *node))
+                || self.waiting.has_lasted(*node, PEER_GRACE_PERIOD, now)
+        });
         self.waiting.update(waiting, now);
+        self.routed.extend(&ready);
+        !ready.is_empty()
+    }
+
+    /// Removes the blocks of the peers that still wait for their tunnel. The peers themselves stay,
+    /// so that their packets are accepted.
+    pub(super) fn withhold_routes(&self, peers: &mut BTreeMap<NodeId, PeerIntent>) {
+        for (_, peer) in peers.iter_mut().filter(|(node, _)| !self.routed.contains(node)) {
+            peer.blocks.clear();
+        }
     }
 
     /// Returns true if the routes to some peer are withheld.
@@ -51,6 +61,8 @@ impl TunnelWait {
 
 #[cfg(test)]
 mod tests {
+    use weft_dataplane::intent::Relay;
+
     use super::*;
 
     /// Returns the numbers of the peers that get routes.
@@ -62,7 +74,8 @@ mod tests {
             relay: None,
         };
         let mut all: BTreeMap<_, _> = peers.iter().map(|n| (node(n), intent(n))).collect();
-        wait.withhold_routes(&mut all, &live.iter().map(node).collect(), now);
+        wait.update(&all, &live.iter().map(node).collect(), now);
+        wait.withhold_routes(&mut all);
         peers.iter().copied().filter(|n| all[&node(n)] == intent(n)).collect()
     }
 
@@ -76,6 +89,19 @@ mod tests {
         // Node 2 undoes its migration, and migrates again.
         assert_eq!(routed(&mut wait, &[1], &[], now), [1]);
         assert_eq!(routed(&mut wait, &[1, 2], &[], now), [1]);
+    }
+
+    #[test]
+    fn a_relayed_peer_waits_for_the_tunnel_to_its_relay() {
+        let (mut wait, now) = (TunnelWait::default(), Instant::now());
+        let peer = NodeId([1; 16]);
+        let relay = Relay { node: NodeId([2; 16]), underlay: [192, 0, 2, 2].into() };
+        let intent =
+            PeerIntent { underlay: [192, 0, 2, 1].into(), blocks: vec![], relay: Some(relay) };
+        let peers = BTreeMap::from([(peer, intent)]);
+        assert!(!wait.update(&peers, &[peer].into(), now) && wait.is_waiting());
+        assert!(wait.update(&peers, &[relay.node].into(), now) && !wait.is_waiting());
+        assert!(!wait.update(&peers, &[relay.node].into(), now), "a wait ends only once");
     }
 
     #[test]

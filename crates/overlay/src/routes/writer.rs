@@ -94,7 +94,11 @@ pub(crate) async fn run(writer: RouteWriter, mut detours: watch::Receiver<Detour
             Ok(()) = detours.changed() => follower.update_detours(detours.borrow().clone()),
             Some(saved) = saves.join_next() => follower.unsaved |= !saved.unwrap_or(false),
             () = tokio::time::sleep_until(write_at.into()), if is_save_pending => {}
-            _ = tunnel_poll.tick(), if follower.tunnel_wait.is_waiting() => follower.publish(),
+            _ = tunnel_poll.tick(), if follower.tunnel_wait.is_waiting() => {
+                if follower.poll_tunnels() {
+                    follower.publish();
+                }
+            }
         }
     }
 }
@@ -194,19 +198,23 @@ impl<'a> Follower<'a> {
         self.publish();
     }
 
+    /// Checks the WireGuard tunnels that routes wait for. Returns true if some wait has ended.
+    fn poll_tunnels(&mut self) -> bool {
+        let Some(tunnels) = &self.writer.awaited_tunnels else { return false };
+        let report = tunnels.report();
+        self.tunnel_wait.update(&self.writer.table.borrow().peers, &report.live, Instant::now())
+    }
+
     /// Passes the routes to other nodes to the data plane, unless no ledger is known yet.
     fn publish(&mut self) {
+        self.poll_tunnels();
         let Some(ledger) = &self.ledger else { return };
         let (mut peers, has_unknown_peers) = {
             let table = self.writer.table.borrow();
             (Arc::clone(&table.peers), !table.unknown.is_empty())
         };
-        if let Some(report) = self.writer.awaited_tunnels.as_ref().map(WireGuardHandle::report) {
-            self.tunnel_wait.withhold_routes(
-                Arc::make_mut(&mut peers),
-                &report.live,
-                Instant::now(),
-            );
+        if self.tunnel_wait.is_waiting() {
+            self.tunnel_wait.withhold_routes(Arc::make_mut(&mut peers));
         }
         // After a restart, the kernel already has the withheld routes, and must keep them.
         let is_incomplete = has_unknown_peers || self.tunnel_wait.is_waiting();
