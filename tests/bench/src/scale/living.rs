@@ -15,9 +15,9 @@ pub(super) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of seed nodes, which the others connect to first and which bootstrap the cluster.
 pub(super) const SEED_NODES: usize = 5;
 const WARMUP_PERIOD: Duration = Duration::from_secs(15);
-/// Additional settle time per agent, because startup includes the first full-size probe of every
+/// Additional warmup time per agent, because startup includes the first full-size probe of every
 /// path.
-const SETTLE_TIME_PER_AGENT: Duration = Duration::from_millis(500);
+const WARMUP_PERIOD_PER_AGENT: Duration = Duration::from_millis(500);
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
 
 /// Results for one cluster size. Times are in seconds, and per-agent values are averages over all
@@ -125,7 +125,7 @@ pub(crate) fn measure(nodes: usize) -> Result<LivingRow> {
     wait_for_routes(&cluster, nodes, nodes - 1)?;
     let routed_s = start.elapsed().as_secs_f64();
     // Sleep instead of polling, because this measures the idle state.
-    std::thread::sleep(WARMUP_PERIOD + SETTLE_TIME_PER_AGENT * u32::try_from(nodes)?);
+    std::thread::sleep(WARMUP_PERIOD + WARMUP_PERIOD_PER_AGENT * u32::try_from(nodes)?);
     let sample = || (1..=nodes).map(|number| usage(&cluster, number)).collect::<Result<Vec<_>>>();
     let planes = || -> Result<Duration> {
         let pid = |number| -> Result<i32> { Ok(cluster.node(number).agent()?.pid()) };
