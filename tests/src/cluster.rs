@@ -159,6 +159,21 @@ impl Cluster {
         })
     }
 
+    /// Waits until one of these nodes is the leader, and returns its number. Call it between
+    /// stopping a node and sending a command, because a repeated election can outlast the command.
+    pub fn wait_leader(&self, among: &[usize]) -> Result<usize> {
+        let mut found = None;
+        wait_until("a leader", CONDITION_TIMEOUT, || {
+            for number in among {
+                if self.node(*number).status()?.consensus.role == "leader" {
+                    found = Some(*number);
+                }
+            }
+            Ok(found.is_some())
+        })?;
+        found.context("no leader")
+    }
+
     /// Attaches `count` pods on every node.
     pub fn add_pods(&self, count: usize) -> Result<Vec<Pod>> {
         let mut pods = Vec::new();

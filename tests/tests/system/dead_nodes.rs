@@ -71,6 +71,7 @@ fn rmpeer_spares_the_pods_of_a_frozen_agent_over_ipv6_unless_forced() -> Result 
     wait_paths_healthy(&cluster, &[1, 2, 3], false)?;
     cluster.node(3).freeze()?;
     wait_rmpeer(cluster.node(1), "", 409, "its kernel answers")?;
+    cluster.wait_leader(&[1, 2])?;
     wait_rmpeer(cluster.node(1), "?force=true", 200, "addresses")?;
     cluster.node(3).thaw()
 }

@@ -149,10 +149,6 @@ fn wait_watches(api: &ApiServer, count: usize) -> Result {
     Ok(())
 }
 
-fn is_leader(node: &Node) -> Result<bool> {
-    Ok(node.status()?.consensus.role == "leader")
-}
-
 #[test]
 fn a_deleted_node_is_evicted_and_may_return() -> Result {
     let mut cluster = Cluster::builder().kubernetes().start()?;
@@ -160,7 +156,7 @@ fn a_deleted_node_is_evicted_and_may_return() -> Result {
     cluster.assert_reachable(&pods)?;
     cluster.wait_one_ledger()?;
     wait_watches(cluster.api()?, 3)?;
-    let leader = wait_leader(&cluster, &[1, 2, 3])?;
+    let leader = cluster.wait_leader(&[1, 2, 3])?;
     let (deleted, other) = (1 + leader % 3, 1 + (leader + 1) % 3);
     let name = cluster.node(deleted).plan.name.clone();
     let id = cluster.node(deleted).status()?.node.id;
@@ -213,20 +209,6 @@ fn a_deleted_node_is_evicted_and_may_return() -> Result {
     Ok(())
 }
 
-/// Waits until one of these nodes is the leader, and returns its number.
-fn wait_leader(cluster: &Cluster, among: &[usize]) -> Result<usize> {
-    let mut found = None;
-    wait_until("a leader", CONDITION_TIMEOUT, || {
-        for number in among {
-            if is_leader(cluster.node(*number))? {
-                found = Some(*number);
-            }
-        }
-        Ok(found.is_some())
-    })?;
-    found.context("no leader")
-}
-
 /// Waits until `watcher` has seen the Node objects of `nodes`, so that it can detect their
 /// deletion.
 fn wait_seen(cluster: &Cluster, watcher: usize, nodes: &[usize]) -> Result {
@@ -249,14 +231,14 @@ fn votes_move_off_deleted_nodes_before_their_agents_exit() -> Result {
         cluster.node_mut(number).start()?;
     }
     cluster.wait_ready()?;
-    let deleted = wait_leader(&cluster, &[1, 2])?;
+    let deleted = cluster.wait_leader(&[1, 2])?;
     let successor = 3 - deleted;
     let id = cluster.node(deleted).status()?.node.id;
     wait_seen(&cluster, deleted, &[deleted])?;
 
     // The deleted node is the only voter.
     cluster.api()?.delete("nodes", "", &name(deleted))?;
-    ensure!(wait_leader(&cluster, &[successor])? == successor);
+    ensure!(cluster.wait_leader(&[successor])? == successor);
     cluster.node_mut(deleted).kill9()?;
     for number in 3..=5 {
         cluster.node_mut(number).start()?;
@@ -278,7 +260,7 @@ fn votes_move_off_deleted_nodes_before_their_agents_exit() -> Result {
         Ok(consensus.voters.into_iter().filter_map(|voter| voter.name).collect())
     };
     let members = [successor, 3, 4, 5];
-    let first = wait_leader(&cluster, &members)?;
+    let first = cluster.wait_leader(&members)?;
     wait_until("three voters", CONDITION_TIMEOUT, || Ok(voters(cluster.node(first))?.len() == 3))?;
     let all = voters(cluster.node(first))?;
     let second = members.into_iter().find(|n| *n != first && all.contains(&name(*n)));
@@ -302,6 +284,11 @@ fn votes_move_off_deleted_nodes_before_their_agents_exit() -> Result {
     let node = objects::node(&name(deleted), cluster.node(deleted).plan.address);
     cluster.api()?.put(&node)?;
     cluster.node_mut(deleted).restart()?;
+    wait_until("the evicted node to rejoin", CONDITION_TIMEOUT, || {
+        Ok(cluster.node(survivor).status()?.ipam.owners.iter().any(|owner| owner.id == id))
+    })
+    .with_context(|| cluster.node(deleted).log_tail())?;
+    cluster.wait_one_ledger()?;
     cluster.node(deleted).add_pod().map(drop)
 }
 

@@ -82,6 +82,7 @@ fn a_partitioned_node_catches_up_with_the_ledger() -> Result {
         cluster.node(3).request("GET", "/status", b"")?.code == 200,
         "the agent's pod must stay ready"
     );
+    cluster.wait_leader(&[1, 2])?;
     // The majority commits an entry that node 3 must replicate later.
     let response = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
     ensure!(response.code == 204, "{response:?}");

@@ -161,6 +161,7 @@ fn a_node_that_was_down_while_the_range_grew_rejoins() -> Result {
     let mut cluster = Cluster::builder().start()?;
     let pods = cluster.add_pods(1)?;
     cluster.node_mut(3).kill9()?;
+    cluster.wait_leader(&[1, 2])?;
     let response = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
     ensure!(response.code == 204, "{response:?}");
     cluster.wait_one_ledger()?;

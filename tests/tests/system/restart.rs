@@ -142,6 +142,7 @@ fn a_node_removed_while_down_leases_nothing_from_reassigned_blocks() -> Result {
     cluster.node(3).add_pod()?.detach()?.ok("DEL")?;
     let former = cluster.node(3).status()?.ipam.blocks;
     cluster.node_mut(3).terminate()?;
+    cluster.wait_leader(&[1, 2])?;
     let name = cluster.node(3).plan.name.clone();
     let response =
         cluster.node(1).request("DELETE", &format!("/v1/peers/{name}?force=true"), b"")?;

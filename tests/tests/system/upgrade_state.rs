@@ -116,6 +116,7 @@ fn record() -> Result {
     ensure!(response.code == 204, "{response:?}");
     // Remove a node and let it rejoin, so that its addresses are quarantined and reclaimed.
     cluster.node_mut(3).kill9()?;
+    cluster.wait_leader(&[1, 2])?;
     let response = cluster.node(1).request("DELETE", "/v1/peers/n3?force=true", b"")?;
     ensure!(response.code == 200, "{response:?}");
     cluster.node_mut(3).restart()?;

@@ -12,6 +12,7 @@ use weft_tests::policy_lab::PolicyLab;
 use weft_tests::{Node, Result};
 
 use super::{CommandOutput, drop_capabilities, run_agent};
+use crate::datapath::wait_paths_healthy;
 
 /// Unpacks the archive and returns its files, keyed by their paths below the top-level directory.
 fn unpack(output: &CommandOutput) -> Result<BTreeMap<String, String>> {
@@ -43,6 +44,7 @@ fn archive_covers_all_nodes_omits_secrets_and_can_redact_names() -> Result {
     lab.cluster.node(2).exec(&["nft", proxy])?;
     let node = lab.cluster.node(1);
     lab.cluster.node(2).wait_log(&["fingerprint"], weft_tests::WAIT_TIMEOUT)?;
+    wait_paths_healthy(&lab.cluster, &[1], true)?;
 
     let output = run_agent(node, "report --all")?;
     output.assert_output(0, &["The archive has 3 nodes"])?;

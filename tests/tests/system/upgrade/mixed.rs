@@ -82,6 +82,8 @@ fn evict_and_rejoin(lab: &mut UpgradeLab, number: usize, by: usize, with: &Path)
     let name = lab.cluster.node(number).plan.name.clone();
     let before = NodeSnapshot::of(lab.cluster.node(number))?;
     lab.cluster.node_mut(number).kill9()?;
+    let others: Vec<usize> = (1..=lab.nodes().len()).filter(|other| *other != number).collect();
+    lab.cluster.wait_leader(&others)?;
     let path = format!("/v1/peers/{name}?force=true");
     let response = lab.cluster.node(by).request("DELETE", &path, b"")?;
     ensure!(response.code == 200, "n{by} removes {name}: {response:?}");
