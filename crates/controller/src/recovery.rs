@@ -203,6 +203,7 @@ async fn try_recover(
         return Ok(());
     }
     state.queried_at = Some(Instant::now());
+    readmit_connected_nodes(controller);
     let ours = |seen: Option<VersionedRecord>| {
         seen.filter(|seen| is_own_cluster(controller, &seen.record))
     };
@@ -258,6 +259,14 @@ async fn try_recover(
         }
     }
     Ok(())
+}
+
+/// Makes live nodes that this node evicted visible in the mesh again. They are otherwise hidden
+/// until they rejoin, which needs a quorum, so recovery would wait for them forever.
+fn readmit_connected_nodes(controller: &Controller) {
+    for node in controller.mesh.neighbors() {
+        controller.mesh.readmit(node);
+    }
 }
 
 async fn recover(controller: &Controller, at: u64) {

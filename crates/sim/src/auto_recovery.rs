@@ -1,5 +1,5 @@
-//! Automatic recovery by the survivors after the machines of most voters are gone, as in the
-//! agent's `kubernetes::recovery`.
+//! Automatic recovery by the survivors after the machines of most voters are gone, as in
+//! `weft_controller::recovery`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,6 +52,9 @@ pub(crate) async fn run_auto_recovery(world: Arc<World>, number: usize, agent: A
             || since.elapsed() < NO_QUORUM_GRACE_PERIOD + stagger_delay(&agent)
         {
             continue;
+        }
+        for node in agent.mesh.neighbors() {
+            agent.mesh.readmit(node);
         }
         let (record, version) = world.api.lock().unwrap().recovery_record.clone();
         if survivor.granted_position(&record, Instant::now().into_std()).is_none()

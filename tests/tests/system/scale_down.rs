@@ -155,6 +155,35 @@ fn all_voters_are_removed_at_once() -> Result {
     .map(drop)
 }
 
+/// The evicted node still has its Node object, and cannot rejoin until there is a quorum.
+#[test]
+fn the_last_member_recovers_after_it_evicted_a_live_node() -> Result {
+    let mut cluster = Cluster::builder().nodes(4).range(SMALL_POD_RANGE).kubernetes().start()?;
+    let voters = wait_voters(&cluster, &[1, 2, 3, 4], 3)?;
+    let evicted = (1..=4).find(|n| !voters.contains(n)).context("every node is a voter")?;
+    let (survivor, removed) = (voters[0], &voters[1..]);
+    // Keep the node from rejoining before the quorum is lost.
+    cluster.node(evicted).freeze()?;
+    let path = format!("/v1/peers/n{evicted}?force=true");
+    let response = cluster.node(survivor).request("DELETE", &path, b"")?;
+    ensure!(response.code == 200, "{response:?}");
+    let before = cluster.node(survivor).status()?.consensus.applied;
+    for number in removed {
+        remove_machine(&mut cluster, *number)?;
+    }
+    for number in removed {
+        cluster.api()?.delete("nodes", "", &format!("n{number}"))?;
+    }
+    cluster.node(evicted).thaw()?;
+    wait_recovered(cluster.node(survivor), before)?;
+    wait_until("the evicted node to rejoin", RECOVERY_TIMEOUT, || {
+        let owners = cluster.node(survivor).status()?.ipam.owners;
+        Ok(owners.iter().any(|owner| owner.name == cluster.node(evicted).plan.name))
+    })
+    .with_context(|| cluster.node(evicted).log_tail())
+    .map(drop)
+}
+
 /// The Cluster Autoscaler removes a machine five seconds after it taints its Node.
 #[test]
 fn votes_move_off_machines_that_are_about_to_be_removed() -> Result {
