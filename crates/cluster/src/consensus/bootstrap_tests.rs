@@ -60,9 +60,9 @@ fn plan_ignores_order_and_duplicates() {
 
 #[test]
 fn unlisted_own_address_is_an_error() {
-    let founding =
+    let bootstrap =
         BootstrapMode::MemberList { members: vec!["a".to_owned()], mine: Some("z".to_owned()) };
-    let error = founding.plan(NodeId::default(), "n").unwrap_err().to_string();
+    let error = bootstrap.plan(NodeId::default(), "n").unwrap_err().to_string();
     assert!(error.contains("z is not in the list a"), "{error}");
 }
 
@@ -111,11 +111,11 @@ proptest! {
         let members: Vec<String> = (0..count).map(|n| format!("{n:0length$}")).collect();
         let members = truncate_members(&members);
         prop_assert!(!members.is_empty());
-        let founding = BootstrapId([255; 16]);
-        let query = BootstrapQuery { bootstrap_id: founding, members: members.clone() };
+        let bootstrap_id = BootstrapId([255; 16]);
+        let query = BootstrapQuery { bootstrap_id, members: members.clone() };
         prop_assert!(Frame::new(&query).is_ok());
         let (cluster, raft_id) = (Some(ClusterId([255; 16])), Some(RaftId([255; 16])));
-        let state = BootstrapState { cluster, initialized: true, bootstrap_id: founding, members, raft_id };
+        let state = BootstrapState { cluster, initialized: true, bootstrap_id, members, raft_id };
         prop_assert!(Frame::new(&state).is_ok());
     }
 }

@@ -147,8 +147,8 @@ async fn wait_for_bootstrap(core: Arc<Core>) {
             Vec::new()
         });
         for response in responses {
-            let BootstrapState { cluster, bootstrap_id: founding, .. } = response.state;
-            if cluster.is_some() && founding == running.seated.bootstrap_id {
+            let BootstrapState { cluster, bootstrap_id, .. } = response.state;
+            if cluster.is_some() && bootstrap_id == running.seated.bootstrap_id {
                 core.set_bootstrapped_by_peers();
                 // A full queue is harmless: the next round sends the head again.
                 let head = LedgerHead { cluster, index: UNKNOWN_POSITION };
@@ -216,8 +216,8 @@ impl Core {
             nodes.extend(others);
             nodes.truncate(MAX_QUERIED_MEMBERS);
         } else {
-            let neighbours: BTreeSet<NodeId> = self.net.neighbors().into_iter().collect_tree();
-            nodes.extend(others.into_iter().filter(|node| neighbours.contains(node)));
+            let neighbors: BTreeSet<NodeId> = self.net.neighbors().into_iter().collect_tree();
+            nodes.extend(others.into_iter().filter(|node| neighbors.contains(node)));
             nodes.truncate(MAX_QUERIED_MEMBERS_WITHOUT_SEAT);
         }
         nodes
@@ -252,9 +252,9 @@ impl Core {
     pub(crate) fn bootstrap_state(&self, from: NodeId) -> BootstrapState {
         let running = self.running();
         let cluster = self.replication.replica.head().cluster;
-        let initialised = running.is_some() && !self.voting.seats.is_bound(from);
+        let initialized = running.is_some() && !self.voting.seats.is_bound(from);
         let mut raft_id = running.map(|r| r.seated.raft_id).or(self.bootstrap.plan.own_seat);
-        if let Some(mine) = raft_id.filter(|_| initialised && cluster.is_none()) {
+        if let Some(mine) = raft_id.filter(|_| initialized && cluster.is_none()) {
             let view = self.net.view();
             let claims = view.members.get(&from).and_then(|m| m.record.raft_id);
             if let Err(why) = check_seat_claim(mine, claims, |seat| self.voting.seats.get(seat)) {
@@ -264,7 +264,7 @@ impl Core {
         }
         BootstrapState {
             cluster,
-            initialized: initialised,
+            initialized,
             bootstrap_id: self.bootstrap.plan.id,
             members: truncate_members(&self.bootstrap.plan.members),
             raft_id,

@@ -67,9 +67,8 @@ impl Core {
         }
         let mut requests = JoinSet::new();
         for (to, node) in others {
-            let founding = running.seated.bootstrap_id;
-            let request =
-                Raft { bootstrap_id: founding, from: me, to, kind: PRE_VOTE, body: Vec::new() };
+            let bootstrap_id = running.seated.bootstrap_id;
+            let request = Raft { bootstrap_id, from: me, to, kind: PRE_VOTE, body: Vec::new() };
             let net = Arc::clone(&self.net);
             let response = async move { (to, request_pre_vote(&*net, node, &request).await) };
             machine::spawn_in(&mut requests, response);

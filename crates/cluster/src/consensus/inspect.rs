@@ -32,8 +32,8 @@ pub fn parse_vote_request(request: &Frame) -> Option<(BootstrapId, RaftId)> {
     if request.kind != Raft::KIND {
         return None;
     }
-    let Raft { bootstrap_id: founding, to, kind, .. } = request.decode().ok()?;
-    (kind == VOTE).then_some((founding, to))
+    let Raft { bootstrap_id, to, kind, .. } = request.decode().ok()?;
+    (kind == VOTE).then_some((bootstrap_id, to))
 }
 
 /// Returns the vote that a response to a vote request carries.

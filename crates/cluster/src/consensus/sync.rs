@@ -75,9 +75,9 @@ impl Core {
     /// and in a large cluster almost no member is a neighbor.
     fn random_peers(&self, count: usize) -> Vec<NodeId> {
         let rng = &mut weft_host::machine::rng();
-        let neighbours = self.net.neighbors();
-        if !neighbours.is_empty() {
-            return neighbours.into_iter().choose_multiple(rng, count);
+        let neighbors = self.net.neighbors();
+        if !neighbors.is_empty() {
+            return neighbors.into_iter().choose_multiple(rng, count);
         }
         let view = self.net.view();
         let me = self.net.me();

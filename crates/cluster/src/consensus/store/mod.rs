@@ -39,7 +39,7 @@ const SEATS: TableDefinition<'_, &[u8; 16], &[u8; 16]> = TableDefinition::new("s
 
 const OWNER: &str = "owner";
 const RAFT_ID: &str = "raft-id";
-const FOUNDING: &str = "founding";
+const BOOTSTRAP_ID: &str = "founding";
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
@@ -247,10 +247,10 @@ impl Db {
     /// Returns this node's persisted seat (its slot in the Raft membership), if it has one.
     pub(crate) fn stored_seat(&self) -> Result<Option<SeatAssignment>, StoreError> {
         let raft_id: Option<RaftId> = self.get_meta(RAFT_ID)?;
-        let founding: Option<BootstrapId> = self.get_meta(FOUNDING)?;
-        match (raft_id, founding) {
-            (Some(raft_id), Some(founding)) => {
-                Ok(Some(SeatAssignment { raft_id, bootstrap_id: founding }))
+        let bootstrap_id: Option<BootstrapId> = self.get_meta(BOOTSTRAP_ID)?;
+        match (raft_id, bootstrap_id) {
+            (Some(raft_id), Some(bootstrap_id)) => {
+                Ok(Some(SeatAssignment { raft_id, bootstrap_id }))
             }
             (None, None) => Ok(None),
             _ => Err(self.damaged("a seat is stored without its bootstrap ID")),
@@ -260,11 +260,11 @@ impl Db {
     /// Persists this node's seat (its slot in the Raft membership).
     pub(crate) fn take_seat(&self, seated: SeatAssignment) -> Result<(), StoreError> {
         let raft_id = self.encode(RAFT_ID, &seated.raft_id)?;
-        let founding = self.encode(FOUNDING, &seated.bootstrap_id)?;
+        let bootstrap_id = self.encode(BOOTSTRAP_ID, &seated.bootstrap_id)?;
         self.write("take a seat", |txn| {
             let mut meta = txn.open_table(META)?;
             meta.insert(RAFT_ID, raft_id.as_slice())?;
-            meta.insert(FOUNDING, founding.as_slice())?;
+            meta.insert(BOOTSTRAP_ID, bootstrap_id.as_slice())?;
             Ok(())
         })
     }
@@ -275,7 +275,7 @@ impl Db {
         self.write("release a seat", |txn| {
             let mut meta = txn.open_table(META)?;
             meta.remove(RAFT_ID)?;
-            meta.remove(FOUNDING)?;
+            meta.remove(BOOTSTRAP_ID)?;
             Ok(())
         })
     }
@@ -283,7 +283,7 @@ impl Db {
     /// Resets the consensus store to a new seat (a slot in the Raft membership) with an empty log.
     pub(crate) fn reset(&self, reset: &Reset) -> Result<(), StoreError> {
         let raft_id = self.encode(RAFT_ID, &reset.seated.raft_id)?;
-        let founding = self.encode(FOUNDING, &reset.seated.bootstrap_id)?;
+        let bootstrap_id = self.encode(BOOTSTRAP_ID, &reset.seated.bootstrap_id)?;
         let vote = reset.vote.map(|vote| self.encode(VOTE, &vote)).transpose()?;
         let snapshot = match &reset.snapshot {
             None => None,
@@ -297,7 +297,7 @@ impl Db {
                 meta.remove(key)?;
             }
             meta.insert(RAFT_ID, raft_id.as_slice())?;
-            meta.insert(FOUNDING, founding.as_slice())?;
+            meta.insert(BOOTSTRAP_ID, bootstrap_id.as_slice())?;
             if let Some(vote) = &vote {
                 meta.insert(VOTE, vote.as_slice())?;
             }

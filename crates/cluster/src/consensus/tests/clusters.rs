@@ -300,11 +300,11 @@ async fn seat_is_bound_to_the_first_node_that_uses_it() {
     seats.check_binding(seat, first).await.unwrap();
     assert!(matches!(seats.check_binding(seat, second).await, Err(SeatError::Taken { .. })));
     // An unbound seat resolves to the node that advertises it.
-    let (unbound, founding) = (weft_proto::id::RaftId([8; 16]), Seat::default());
+    let (unbound, initial_seat) = (weft_proto::id::RaftId([8; 16]), Seat::default());
     let resolved = |advertised: Option<weft_proto::id::RaftId>| {
         let record = NodeRecord { raft_id: advertised, ..NodeRecord::new(second, "n3", 1) };
         let member = Member { record: record.into(), liveness: Liveness::Alive };
-        seats.resolve(unbound, &founding, &MeshView { members: [(second, member)].into() })
+        seats.resolve(unbound, &initial_seat, &MeshView { members: [(second, member)].into() })
     };
     assert_eq!(resolved(None), None);
     assert_eq!(resolved(Some(unbound)), Some(second));

@@ -110,8 +110,8 @@ async fn unknown_node_cannot_assign_a_seat() {
     let world = World::default();
     let nodes = world.grown(2).await;
     let (outsider, to) = (NodeId([9; 16]), seat_of_node(nodes[1].id));
-    let (founding, from) = (BootstrapId([9; 16]), seat_of_node(outsider));
-    let invitation = Raft { bootstrap_id: founding, from, to, kind: PRE_VOTE, body: Vec::new() };
+    let (bootstrap_id, from) = (BootstrapId([9; 16]), seat_of_node(outsider));
+    let invitation = Raft { bootstrap_id, from, to, kind: PRE_VOTE, body: Vec::new() };
     let service = ConsensusService(nodes[1].h().core.clone());
     let response = service.handle(outsider, Frame::new(&invitation).unwrap()).await;
     assert!(response.unwrap_err().message.contains("does not know the cluster of the sender"));
