@@ -16,6 +16,9 @@ const RATIO_BENCHMARKS: [&str; 2] = ["attach", "datapath"];
 /// Counts do not depend on load and depend only slightly on the compiler version. They do depend on
 /// compiler options, so renew the baseline after changing the release profile.
 const COUNT_SLACK: f64 = 0.05;
+/// A ratio that is not comparable across machines, because the DEL of `portmap` gains little from a
+/// fast CPU. `attach/del_ports_floor` checks the same operation of weft.
+const MACHINE_DEPENDENT_RATIO: &str = "attach/del_ports";
 
 /// Hot paths, each with an iteration count at which its cost outweighs run-to-run variation.
 const HOT_PATHS: [(&str, u64); 4] = [
@@ -61,6 +64,7 @@ fn load_ratios(bench: &str, out: &mut Figures) -> Result<()> {
         let slack = ratio["slack"].as_f64().with_context(hint)?;
         out.insert(format!("{bench}/{name}"), Figure { value, better, slack });
     }
+    out.remove(MACHINE_DEPENDENT_RATIO);
     Ok(())
 }
 

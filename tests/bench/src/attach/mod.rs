@@ -302,6 +302,12 @@ fn compute_ratios(rounds: &[Round]) -> Vec<Ratio> {
         line("del_ports", "DEL p50, a host port: bridge + portmap / weft", AtLeast(30.0), &|v| {
             v("portmap DEL") / v("weft ports DEL")
         }),
+        line(
+            "del_ports_floor",
+            "DEL p50, a host port: weft / kernel floor ADD",
+            AtMost(2.0),
+            &|v| v("weft ports DEL") / v("kernel floor ADD"),
+        ),
         line("add_32", "32 ADD at once, per second: weft / bridge", AtLeast(5.0), &|v| {
             v("bridge 32 ADD wall") / v("weft 32 ADD wall")
         }),
