@@ -18,6 +18,7 @@
 #   make bench-compare FROM=v0.1.0   CNI ADD and pod-to-pod traffic, compared with that version
 #   make bench-ui                 overhead of the web UI and of listing flows
 #   make bench-policy             overhead of 10,000 network policies over 10,000 pods
+#   make bench-services [ARGS=scaling]   the service proxy, compared with kube-proxy and at scale
 #   make bench-scale [ARGS="mesh --nodes 10,100"]   scale to 5,000 nodes; results in docs/scale/
 #   make bench-scale ARGS=plots   redraw the plots from the stored results
 #   make fuzz TARGET=wire SECONDS=60   coverage-guided fuzzing; TARGET=all runs every target
@@ -139,9 +140,12 @@ test-kernels: IN_VM := _program:: debug_info:: loading:: \
     policy::truth_table_of_both_families takeover_undo::an_undo_restores \
     fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
     fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
-    fast_path::tracking::an_idle_connection
+    fast_path::tracking::an_idle_connection service_proxy::frontends::every_client \
+    service_proxy::frontends::unserved service_proxy::frontends::source_ranges \
+    service_proxy::endpoints::session_affinity_spans
 test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf nf_conntrack_netlink \
-    nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq nft_nat nft_reject_inet
+    nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq nft_nat nft_numgen \
+    nft_reject_inet
 test-kernels: TEST_BINARIES := programs system
 test-kernels: IGNORED :=
 test-kernels: SUITES := bullseye bookworm
@@ -216,8 +220,8 @@ sim-mutants:
 e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),$(abspath $(KUBERNETES)))
 e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
-# The tests with kubeadm or Helm need a current Kubernetes.
-e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip k3s)
+# The tests with kubeadm, Helm or kube-proxy's nftables mode need a current Kubernetes.
+e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::service_proxy --skip k3s)
 e2e:
 	@bash tests/kubernetes/check "$(KUBERNETES)" "$(PROXY)" "$(FAMILY)"
 	@bash tests/kubernetes/build
@@ -251,6 +255,8 @@ bench-compare:
 	@previous=$$(bash tests/upgrade/previous $(FROM)) && \
 	    current=$$(bash tests/upgrade/previous $(or $(TO),HEAD)) && set -x && \
 	    $(SUDO) env WEFT_PREVIOUS_BIN_DIR=$$previous WEFT_BIN_DIR=$$current $(BIN)/bench compare
+
+bench-services: kubernetes
 
 bench-%:
 	@bash tests/setup.sh $(if $(filter check,$*),bench,test)

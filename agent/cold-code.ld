@@ -19,6 +19,8 @@ SECTIONS {
         *(.text.*flate2* .text.*miniz_oxide*)
         *(.text.*weft_takeover*)
         *(.text.*weft_diagnose*)
+        /* Off by default */
+        *(.text.*weft_services*)
         *(.text.*core..fmt..Debug*)
     }
 } INSERT AFTER .text;

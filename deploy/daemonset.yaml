@@ -56,18 +56,19 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [get, list, watch]
-  # Services, listed on demand for `agent flows`, `agent trace` and `agent policy explain`.
+  # Services, listed on demand for `agent flows`, `agent trace` and `agent policy explain`. This and
+  # the next two resources are watched only for SERVICE_PROXY.
   - apiGroups: [""]
     resources: [services]
-    verbs: [list]
+    verbs: [list, watch]
   # The endpoints of one service, listed on demand for `agent trace` and `agent policy explain`.
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
-    verbs: [list]
+    verbs: [list, watch]
   # Service CIDRs (Kubernetes 1.33 and later), to report an overlap with the pod CIDR.
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
-    verbs: [list]
+    verbs: [list, watch]
   # The cluster's pod CIDR, read at a node's first start if IPALLOC_RANGE is not set. The flannel
   # and Canal ConfigMaps are read only with TAKEOVER. This is not a Role, because they are outside
   # weft's namespace.
@@ -257,6 +258,8 @@ spec:
             #   value: auto
             # - name: METRICS_ADDR        # off: no metrics
             #   value: "[::]:6782"
+            # - name: SERVICE_PROXY       # on: replace kube-proxy (docs/services.md)
+            #   value: "off"
             # - name: KUBE_APISERVER      # the API server's direct address, so that startup does
             #   value: ""                 # not need kube-proxy: https://192.0.2.1:6443
           # Measured: 13 to 15 MiB with three nodes, and well below 1% of a core when idle. There

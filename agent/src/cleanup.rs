@@ -91,12 +91,6 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
             config.node_name
         ));
     }
-    for dir in [&config.run_dir, &config.state_dir] {
-        if dir.join("identity.key").exists() || dir.join(names::TOKEN_FILE).exists() {
-            files::remove_dir(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
-            report.removed.push(dir.display().to_string());
-        }
-    }
     match clean_node_object(config) {
         Ok(Some(removed)) => report.removed.push(removed),
         Ok(None) => {}
@@ -108,6 +102,16 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
             ANNOTATIONS.map(|annotation| format!("{annotation}-")).join(" "),
             name = config.node_name,
         )),
+    }
+    // This comes after the Node, because the API server may be reachable only through its Service.
+    if weft_services::remove(config)? {
+        report.removed.push("nftables table for Services".to_owned());
+    }
+    for dir in [&config.run_dir, &config.state_dir] {
+        if dir.join("identity.key").exists() || dir.join(names::TOKEN_FILE).exists() {
+            files::remove_dir(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+            report.removed.push(dir.display().to_string());
+        }
     }
     Ok(report)
 }

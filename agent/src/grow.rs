@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{BackendError, LedgerClient};
 use weft_cluster::ledger_client::propose_for_operator;
-use weft_config::Config;
+use weft_config::{Config, ServiceProxyMode};
 use weft_controller::KubeContext;
 use weft_host::machine;
 use weft_mesh::MeshHandle;
@@ -49,8 +49,9 @@ impl RangeGrower {
         if let Some(why) = find_overlap(range, &used) {
             return Err(BackendError::Conflict(why));
         }
-        if let Some(why) =
-            weft_controller::kube_proxy_conflict(self.consensus.ledger().ranges(), range).await
+        if self.config.service_proxy != ServiceProxyMode::On
+            && let Some(why) =
+                weft_controller::kube_proxy_conflict(self.consensus.ledger().ranges(), range).await
         {
             return Err(BackendError::Conflict(why));
         }

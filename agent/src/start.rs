@@ -16,7 +16,7 @@ use nix::unistd::geteuid;
 use weft_api::Token;
 use weft_cluster::identity::{node_key, session};
 use weft_cluster::state_dir;
-use weft_config::Config;
+use weft_config::{Config, ServiceProxyMode};
 use weft_controller::{BootParams, PendingBoot};
 use weft_dataplane::Dataplane;
 use weft_health::startup::StartupConditions;
@@ -98,12 +98,18 @@ fn make_dir(path: &Path, variable: &str) -> Result<()> {
     })
 }
 
-/// Fails if the node ran in Kubernetes before. Called when there is no access to an API server.
+/// Fails if the node needs Kubernetes or ran in it before. Called when there is no API server.
 ///
 /// Without Kubernetes, the agent removes the network policy rules and has no cluster key unless one
 /// is configured. That is not intended if the agent was started by hand on a Kubernetes node, or if
 /// its pod has lost its service account.
 fn check_kubernetes(config: &Config) -> Result<()> {
+    if config.service_proxy == ServiceProxyMode::On {
+        bail!(
+            "SERVICE_PROXY=on needs Kubernetes, but the agent has no API server. Run it from its \
+             DaemonSet, set KUBECONFIG, or set SERVICE_PROXY=off"
+        );
+    }
     let cache_file = config.state_dir.join(cache::FILE);
     if !config.kubernetes.enabled || !cache_file.exists() {
         return Ok(());
@@ -242,6 +248,7 @@ async fn serve(mut config: Config) -> Result<StopReason> {
     tracing::info!("stopping; the data plane is left in place");
     running.tasks.abort_all();
     running.policy.flush_policy_cache();
+    running.services.iter().for_each(|proxy| proxy.flush_cache());
     shut_down(Some(&consensus), Some(&mesh)).await;
     match ended {
         Ok(end) => Ok(end),

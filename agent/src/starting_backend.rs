@@ -195,6 +195,7 @@ impl StatusBackend for StartingBackend {
             dataplane: DataplaneStatus::default(),
             overlay: OverlayStatus::default(),
             encryption: None,
+            services: None,
             kubernetes: self.kube.as_ref().map(|kube| kube.status(None)),
             policy: None,
             conditions,

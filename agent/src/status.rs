@@ -38,6 +38,7 @@ use weft_proto::api::{
 };
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
+use weft_services::ServiceProxy;
 
 use crate::readiness::ReadinessSources;
 
@@ -60,6 +61,7 @@ pub(crate) struct StatusReporter {
     pub(crate) probes: Arc<ProbeDriver>,
     pub(crate) monitor: Arc<OverlayMonitor>,
     pub(crate) policy: Arc<NetworkPolicy>,
+    pub(crate) services: Option<Arc<ServiceProxy>>,
     pub(crate) readiness: ReadinessSources,
     /// When consensus stopped committing entries, if it is stalled.
     pub(crate) stalled_since: Mutex<Option<Instant>>,
@@ -116,6 +118,7 @@ impl StatusReporter {
             overlay,
             encryption,
             policy: self.policy.policy_status(),
+            services: self.services.as_deref().and_then(ServiceProxy::status),
             kubernetes: self.kubernetes.as_deref().map(KubeContext::status),
         }
     }
@@ -138,6 +141,7 @@ impl StatusReporter {
         let own = (self.dataplane.mtu(), self.config.encryption);
         all.extend(peer_diagnostics::mtu_mismatch_condition(&view, self.me, own));
         all.extend(self.policy.feed_conditions());
+        all.extend(self.services.iter().flat_map(|proxy| proxy.conditions()));
         let ledger = self.consensus.ledger();
         all.extend(self.monitor.unknown_address_condition(&ledger, self.kubernetes.is_some()));
         all.extend(weft_health::settings::unknown_variables(&self.config));

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::Result;
 use tokio::task::JoinSet;
 use weft_api::Token;
-use weft_api::backend::{Backends, StatusBackend};
+use weft_api::backend::{Backends, ServiceBackend, StatusBackend};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::pending_transfers::PendingTransfers;
 use weft_cluster::leases::transfers::Donations;
@@ -37,6 +37,7 @@ use weft_policy::engine::EngineHandle;
 use weft_policy::feed::Feed;
 use weft_proto::api::Reason;
 use weft_proto::settings::Takeover;
+use weft_services::{ServiceProxy, ServiceProxyInputs};
 use weft_takeover::coordination::Coordinator;
 use weft_takeover::{Migration, TakeoverRecord};
 
@@ -71,6 +72,7 @@ pub(crate) struct Components {
 /// What is needed to supervise and stop the running features.
 pub(crate) struct Running {
     pub(crate) policy: Arc<NetworkPolicy>,
+    pub(crate) services: Option<Arc<ServiceProxy>>,
     /// These tasks run forever.
     pub(crate) tasks: JoinSet<()>,
     pub(crate) restart_watcher: Arc<RestartWatcher>,
@@ -107,6 +109,16 @@ pub(crate) async fn wire(
     let (started, restart) = (Instant::now(), RestartRequests::default());
     let mut tasks = PendingTasks::default();
 
+    let kube_and_events =
+        kubernetes.as_ref().map(|context| (context.kube.clone(), context.events.clone()));
+    let inputs = ServiceProxyInputs {
+        config: config.clone(),
+        kubernetes: kube_and_events.clone(),
+        consensus: consensus.clone(),
+        underlay: underlay.clone(),
+    };
+    let services = ServiceProxy::start(inputs, &mut tasks)?;
+
     let inputs = PodsInputs {
         config: config.clone(),
         started,
@@ -118,9 +130,7 @@ pub(crate) async fn wire(
         policy: policy.clone(),
         conditions: conditions.clone(),
         token: token.clone(),
-        kubernetes: kubernetes
-            .as_ref()
-            .map(|context| (context.kube.clone(), context.events.clone())),
+        kubernetes: kube_and_events,
         feed: components.feed,
         desired_addresses: desired_addresses(&config, previous_cni.as_ref()),
     };
@@ -178,6 +188,7 @@ pub(crate) async fn wire(
         probes: overlay.probes.clone(),
         monitor: overlay.monitor.clone(),
         policy: pods.policy.clone(),
+        services: services.clone(),
         readiness,
         stalled_since: Mutex::default(),
     });
@@ -307,6 +318,7 @@ pub(crate) async fn wire(
         }),
         migration: Arc::new(Coordinator(reporter)),
         diagnostics,
+        services: services.clone().map(|proxy| proxy as Arc<dyn ServiceBackend>),
         observer: Some(web_ui),
     };
     let servers = HttpServers {
@@ -319,5 +331,5 @@ pub(crate) async fn wire(
 
     let restart_watcher =
         Arc::new(RestartWatcher { config, started, consensus, kube, conditions, restart });
-    Ok(Running { policy: pods.policy, tasks: tasks.spawn(), restart_watcher })
+    Ok(Running { policy: pods.policy, services, tasks: tasks.spawn(), restart_watcher })
 }

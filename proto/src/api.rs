@@ -13,6 +13,7 @@ pub mod flows;
 pub mod network;
 pub mod policy;
 pub mod reason;
+pub mod services;
 pub mod takeover;
 pub use cluster::{ClusterStatus, NodeSummary};
 pub use policy::{
@@ -266,6 +267,9 @@ pub struct Status {
     /// Network policy. Absent if it is not enforced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
+    /// The service proxy. Absent if it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub services: Option<services::ServiceProxyStatus>,
     /// Connection to the Kubernetes API server. Absent if there is no API server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesStatus>,

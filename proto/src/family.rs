@@ -70,6 +70,11 @@ impl Family {
         self.bits() as usize / 8
     }
 
+    /// Returns the CIDR that contains all addresses, `0.0.0.0/0` or `::/0`.
+    pub const fn default_route(self) -> IpNet {
+        IpNet::new_assert(self.unspecified(), 0)
+    }
+
     /// Returns the unspecified address, `0.0.0.0` or `::`.
     pub const fn unspecified(self) -> IpAddr {
         match self {

@@ -28,6 +28,9 @@ pub const RELAY_VNI: u32 = 6785;
 /// distinguish probes from other traffic. It also keeps a full local queue from being mistaken for
 /// a broken path.
 pub const PROBE_PRIORITY: u32 = 7;
+/// The packet mark that requests masquerading. It is kube-proxy's default, which other software
+/// avoids.
+pub const KUBE_MARK_MASQ: u32 = 1 << 14;
 
 /// Pod CIDR when `IPALLOC_RANGE` is not set.
 pub const DEFAULT_RANGE: &str = "10.32.0.0/12";

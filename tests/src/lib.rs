@@ -33,6 +33,7 @@ pub mod reference;
 pub mod rogue_peer;
 pub mod sctp;
 pub mod seeded_rng;
+pub mod services;
 pub mod sites;
 pub mod stats;
 pub mod stream;

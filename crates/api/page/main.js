@@ -201,7 +201,7 @@ function navigate() {
   }
   const searchesPods = view === "node" || view === "flows";
   searchField.value = view === "node" ? "" : argument;
-  searchField.placeholder = searchesPods ? "Pod or namespace" : "Node or condition";
+  searchField.placeholder = searchesPods ? "Pod, Service or namespace" : "Node or condition";
   searchField.ariaLabel = `Search: ${searchField.placeholder}`;
   // The focused element is about to be removed.
   if (document.activeElement?.closest("main")) byId("view").focus({ preventScroll: true });

@@ -14,6 +14,7 @@ use weft_cluster::leases::BackendError;
 use weft_policy::NO_POLICY;
 use weft_policy::explain::{ExplainQuery, Explanation};
 use weft_proto::api::flows::Flows;
+use weft_proto::api::services::ServiceList;
 use weft_proto::api::{
     AttachRequest, Attachment, ClusterStatus, GcReply, GcRequest, LeaseInfo, NodeTakeover,
     Readiness, Status,
@@ -38,12 +39,14 @@ pub struct Backends {
     pub migration: Arc<dyn MigrationBackend>,
     /// The diagnostic commands.
     pub diagnostics: Arc<dyn DiagnosticsBackend>,
+    /// The service proxy, or `None` if it is not running.
+    pub services: Option<Arc<dyn ServiceBackend>>,
     /// The data source of the web UI, or `None` while the agent is starting.
     pub observer: Option<Arc<dyn Observer>>,
 }
 
 impl Backends {
-    /// Serves all routes, except those of the web UI, from one value.
+    /// Serves all routes, except those of the web UI and the service proxy, from one value.
     pub fn from_single<T>(backend: &Arc<T>) -> Self
     where
         T: StatusBackend
@@ -60,6 +63,7 @@ impl Backends {
             cluster: backend.clone(),
             migration: backend.clone(),
             diagnostics: backend.clone(),
+            services: None,
             observer: None,
         }
     }
@@ -218,6 +222,12 @@ pub trait DiagnosticsBackend: Send + Sync + 'static {
         let _ = query;
         Box::pin(std::future::ready(Err(BackendError::NotFound(NO_POLICY.to_owned()))))
     }
+}
+
+/// The service proxy (`agent services`).
+pub trait ServiceBackend: Send + Sync + 'static {
+    /// Lists the Services that have the address `filter`, or whose name starts with it.
+    fn list(&self, filter: String) -> BoxFuture<'_, Result<ServiceList, BackendError>>;
 }
 
 /// The data that the web UI and `agent flows` request from an agent.

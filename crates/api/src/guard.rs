@@ -82,7 +82,7 @@ fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
     let path = request.uri().path();
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
     let is_exempt = local.callers == ApiCallers::Any && (path == "/ip" || path.starts_with("/ip/"));
-    let lists_pods = path == "/v1/takeover";
+    let lists_pods = ["/v1/takeover", "/v1/services"].contains(&path);
     if is_read && !lists_pods || is_exempt || has_token(&local.token, request) {
         return Ok(());
     }

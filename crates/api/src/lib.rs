@@ -17,6 +17,7 @@ mod query;
 mod response;
 mod routes;
 mod server;
+mod services;
 mod socket;
 mod state;
 mod stats;

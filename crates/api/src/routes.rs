@@ -11,7 +11,7 @@ use axum::routing::{delete, get, post, put};
 use crate::guard::guard;
 use crate::response::{method_not_allowed, not_found};
 use crate::state::Api;
-use crate::{diagnose, policy, probes, ui, v1, weave};
+use crate::{diagnose, policy, probes, services, ui, v1, weave};
 
 /// Returns the router for the read-only status listener.
 pub(crate) fn read_only(api: Arc<Api>) -> Router {
@@ -52,6 +52,7 @@ pub(crate) fn all(api: Arc<Api>) -> Router {
         .route("/v1/policy", get(policy::status))
         .route("/v1/policy/explain", get(policy::explain))
         .route("/v1/peers/{name}", delete(v1::remove_peer))
+        .route("/v1/services", get(services::list))
         .route("/v1/ranges", post(v1::grow))
         .route("/v1/diagnose", post(diagnose::relay))
         .route("/v1/recover", post(v1::recover));

@@ -105,6 +105,8 @@ pub(crate) enum Cmd {
     },
     /// Show traffic flows by pod and service, with byte counts, rates and policy denials
     Flows(super::flows::FlowsArgs),
+    /// List Services with their frontends, endpoints and connections (needs SERVICE_PROXY=on)
+    Services(super::services::ServicesArgs),
     /// Serve the web UI for the whole cluster on localhost, and print its URL
     Ui(super::ui::UiArgs),
     /// Find out why network policy allows or denies a connection
@@ -250,8 +252,10 @@ pub(crate) fn command() -> Command {
              its value.\n\
              `agent config` shows the values in effect.",
     );
-    let clients =
-        ["status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover", "flows", "ui"];
+    let clients = [
+        "status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover", "flows",
+        "services", "ui",
+    ];
     for name in clients.iter().chain(super::diagnose::COMMANDS) {
         command = command
             .mut_subcommand(name, |sub| with_config_flags(sub, |var| CLIENT_VARS.contains(&var)));

@@ -12,7 +12,8 @@ use crate::out::{Output, OutputArg};
 
 #[derive(Debug, Args)]
 pub(crate) struct FlowsArgs {
-    /// Show only the flows of matching pods: a prefix of NAME or NAMESPACE/NAME, or an IP address
+    /// Show only the flows of matching pods or Services: a prefix of NAME or NAMESPACE/NAME, or an IP
+    /// address
     pod: Option<String>,
     /// Show the flows of all nodes (in clusters of up to 64 nodes)
     #[arg(short, long)]

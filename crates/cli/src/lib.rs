@@ -10,6 +10,7 @@ mod out;
 mod recover;
 mod remote;
 mod running_config;
+mod services;
 mod takeover;
 mod ui;
 
@@ -134,6 +135,7 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Capture(args) => diagnose::capture(client, &args),
         Cmd::Config { output, .. } => into_exit_code(remote::config(client, output.output)),
         Cmd::Ps { names, output } => into_exit_code(remote::ps(client, &names, output.output)),
+        Cmd::Services(args) => into_exit_code(services::services(client, &args)),
         Cmd::Flows(args) => into_exit_code(flows::flows(client, &args)),
         Cmd::Ui(args) => into_exit_code(ui::ui(client, &args)),
         Cmd::Policy { ask: PolicyCmd::Explain { from, to, port, output } } => {

@@ -8,6 +8,7 @@ pub mod keys;
 mod log;
 mod misspelled;
 mod reader;
+mod services;
 mod shown;
 pub mod text_encoding;
 mod uplink;
@@ -32,6 +33,7 @@ pub use keys::{
     read_key_file,
 };
 pub use misspelled::Misspelled;
+pub use services::{NodePortAddresses, ServiceProxyMode};
 pub use uplink::UplinkSelector;
 pub use value::{ApiCallers, IpallocInit, LogFormat, is_target, parse_duration, parse_range};
 pub use vars::{VARS, Var, var};
@@ -142,6 +144,12 @@ pub struct Config {
     pub no_masquerade_cidrs: Vec<IpNet>,
     /// Whether masquerading preserves a pod's source port if that port is free.
     pub masquerade_keeps_ports: bool,
+    /// Whether weft serves Kubernetes Services in place of kube-proxy.
+    pub service_proxy: ServiceProxyMode,
+    /// The node's addresses on which the service proxy opens NodePorts.
+    pub node_port_addresses: NodePortAddresses,
+    /// Listen address of the service proxy's `/healthz` and `/livez`.
+    pub service_health_addr: Option<SocketAddr>,
     /// Listen address of the local API.
     pub http_addr: SocketAddr,
     /// Whether `http_addr` may be a non-loopback address.
@@ -221,6 +229,11 @@ pub struct Kubernetes {
 }
 
 impl Kubernetes {
+    /// Returns the address of the API server's Service if the agent is configured to use it.
+    pub fn service_address_in_use(&self) -> Option<SocketAddr> {
+        self.service_address().filter(|_| self.server.is_none() && self.kubeconfig.is_none())
+    }
+
     /// Returns the address of the API server's Service as passed by the kubelet, even if the agent
     /// is configured to use another address.
     pub fn service_address(&self) -> Option<SocketAddr> {
@@ -440,6 +453,20 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         masquerade: r.keyword("MASQUERADE", [("on", true), ("off", false)]),
         no_masquerade_cidrs: r.get("NO_MASQUERADE_CIDRS", Vec::new(), value::destination_cidrs),
         masquerade_keeps_ports: r.keyword("MASQUERADE_PORTS", [("random", false), ("keep", true)]),
+        service_proxy: r.keyword(
+            "SERVICE_PROXY",
+            [
+                ("off", ServiceProxyMode::Off),
+                ("on", ServiceProxyMode::On),
+                ("force-off", ServiceProxyMode::ForceOff),
+            ],
+        ),
+        node_port_addresses: r.get(
+            "NODE_PORT_ADDRESSES",
+            NodePortAddresses::Auto,
+            NodePortAddresses::parse,
+        ),
+        service_health_addr: r.get("SERVICE_HEALTH_ADDR", None, value::listen_addr),
         http_addr,
         http_allow_remote,
         api_callers: r

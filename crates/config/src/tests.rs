@@ -72,6 +72,9 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ("MASQUERADE", &["maybe", "2"]),
     ("NO_MASQUERADE_CIDRS", &["x", "10.0.0.1/8", "10.0.0.0/33", "10.0.0.0/8,eth0"]),
     ("MASQUERADE_PORTS", &["on", "1"]),
+    ("SERVICE_PROXY", &["auto", "2"]),
+    ("NODE_PORT_ADDRESSES", &["eth0", ",", "10.0.0.1/8", "primary,10.0.0.0/8"]),
+    ("SERVICE_HEALTH_ADDR", &["x", "10256"]),
     ("UPLINK", &[",", "10.0.0.0/33", "10.0.0.256", "192.168.*", "^eth[01]$", "sixteen-letters0"]),
     ("NO_MASQ_LOCAL", &["2"]),
     (

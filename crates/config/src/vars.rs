@@ -165,7 +165,7 @@ pub const VARS: &[Var] = &[
              always preserves it"),
     Var::new("FORWARD_ACCEPT", "auto", "auto or off").words(AUTO)
         .example("off")
-        .help("auto: if the iptables FORWARD chain drops by default, maintain two rules in it that \
+        .help("auto: if the iptables FORWARD chain drops by default, maintain rules in it that \
              accept pod traffic"),
     Var::new("FAST_PATH", "auto", "auto or off").words(AUTO)
         .example("off")
@@ -180,6 +180,18 @@ pub const VARS: &[Var] = &[
         .example("keep")
         .help("keep: preserve a pod's source port for egress traffic if it is free, as WebRTC and \
              STUN expect"),
+    Var::new("SERVICE_PROXY", "off", "on, off or force-off").words(&["off", "on", "force-off"])
+        .example("on")
+        .help("on: serve Kubernetes Services in place of kube-proxy; off: hand them back once \
+             kube-proxy is ready; force-off: do not wait for kube-proxy"),
+    Var::new("NODE_PORT_ADDRESSES", "auto", "auto, primary, all, or CIDRs")
+        .words(&["auto", "primary", "all"])
+        .example("192.168.0.0/16")
+        .help("the node's addresses on which the service proxy opens NodePorts; auto: those that \
+             kube-proxy used, or else primary"),
+    Var::new("SERVICE_HEALTH_ADDR", "[::]:10256", "ADDRESS:PORT, or off").words(&["off"])
+        .example("127.0.0.1:10256")
+        .help("listen address of the service proxy's health endpoint for load balancers"),
     Var::new("HTTP_ADDR", names::HTTP_ADDR, "ADDRESS:PORT on a loopback address")
         .alias(&["WEAVE_HTTP_ADDR"])
         .help("listen address of the local API"),

@@ -23,7 +23,7 @@ pub(crate) fn service_unreachable(
     via: Option<(SocketAddr, Duration)>,
 ) -> Option<Condition> {
     let (endpoint, _) = via.filter(|(_, failed)| *failed >= CLUSTER_IP_GRACE_PERIOD)?;
-    let service = configured_service(config)?;
+    let service = config.service_address_in_use()?;
     Some(Condition::new(
         Health::Degraded,
         Reason::ServiceSilent,
@@ -31,7 +31,9 @@ pub(crate) fn service_unreachable(
             "the API server responds at {endpoint}, but not at its Service address {service}: \
              pods on this node probably cannot reach any Service, including DNS"
         ),
-        KUBE_PROXY_HINT,
+        format!(
+            "with SERVICE_PROXY=on, see `agent services default/kubernetes`. Otherwise {KUBE_PROXY_HINT}"
+        ),
     ))
 }
 
@@ -48,11 +50,6 @@ pub(crate) fn kube_proxy_unresponsive() -> Condition {
              other software, nothing is wrong: restart the agent to clear this condition"
         ),
     )
-}
-
-/// Returns the address of the API server's Service if the agent is configured to use it.
-fn configured_service(config: &Kubernetes) -> Option<SocketAddr> {
-    config.service_address().filter(|_| config.server.is_none() && config.kubeconfig.is_none())
 }
 
 #[cfg(test)]

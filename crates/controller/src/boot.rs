@@ -363,7 +363,10 @@ async fn try_fetch_join_info(
         return Err(suggest_cidr(overlap).await.into());
     }
     if fresh && !has_static_peers(config) {
-        let pods = proxy::fetch_cluster_cidrs().await.unwrap_or_default();
+        // kube-proxy's settings do not matter if weft serves Services.
+        let uses_kube_proxy = config.service_proxy != weft_config::ServiceProxyMode::On;
+        let pods =
+            proxy::fetch_cluster_cidrs().await.filter(|_| uses_kube_proxy).unwrap_or_default();
         let conflict = conditions::service_family_mismatch(service, &config.ranges)
             .map(|mismatch| conditions::with_cluster_cidr_hint(mismatch, &pods))
             .or_else(|| conditions::initial_cidr_mismatch(&pods, &config.ranges))

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use weft_cluster::consensus::BootstrapMode;
 use weft_cluster::leases::own_key;
 use weft_cluster::state_dir::archive;
+use weft_config::ServiceProxyMode;
 use weft_host::collections::CollectTree;
 use weft_kube::bootstrap::{BootstrapCandidate, BootstrapStep, Record};
 use weft_kube::cache::Cache;
@@ -107,9 +108,12 @@ pub(crate) async fn run(controller: Arc<Controller>) {
             &controller.config.kubernetes,
             ctx.kube.fallback(),
         );
+        let replaces_kube_proxy = controller.config.service_proxy == ServiceProxyMode::On;
         controller.conditions.set(Reason::ServiceSilent, unreachable);
         // kube-proxy is local, so query it even if the round failed.
-        let settings = state.proxy.update(proxy::fetch_settings().await, Instant::now());
+        // Its settings do not matter while weft serves Services.
+        let fetched = if replaces_kube_proxy { None } else { proxy::fetch_settings().await };
+        let settings = state.proxy.update(fetched, Instant::now());
         controller.conditions.set(
             Reason::ClusterCidr,
             conditions::pods_masqueraded(settings, controller.consensus.ledger().ranges()),

@@ -96,6 +96,8 @@ pub struct DataplaneConfig {
     pub forward_accept: bool,
     /// Whether the agent enforces network policy, in which case no other software should.
     pub enforces_policy: bool,
+    /// Whether weft serves Services, whose traffic the FORWARD chain must then accept.
+    pub serves_services: bool,
     /// Lets packets of busy pod-to-pod connections bypass the host's network stack.
     pub fast_path: bool,
     /// Uses lightweight tunnels (`CONFIG_LWTUNNEL`) if the kernel supports them.
@@ -128,6 +130,7 @@ impl DataplaneConfig {
             detours: true,
             forward_accept: true,
             enforces_policy: true,
+            serves_services: false,
             fast_path: false,
             lightweight: true,
             masquerade: true,

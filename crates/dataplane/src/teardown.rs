@@ -12,6 +12,7 @@ use crate::apply::{Indexes, apply};
 use crate::error::{DataplaneError, netlink_error};
 use crate::firewall::ruleset::host_ports_only;
 use crate::firewall::transaction;
+use crate::foreign::accept_rules::Accepted;
 use crate::foreign::{forward_chains, policy_routing};
 use crate::model::{Link, LinkKind, Observed, Op};
 use crate::netlink::{open_kernel, run_off_runtime};
@@ -59,7 +60,7 @@ fn remove_rules(host_ports: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
         why: e,
     };
     let found = forward_chains::observe(&mut nft, &[]).map_err(accepts_error)?;
-    let edits = forward_chains::plan_edits(&found.forward, &[], false);
+    let edits = forward_chains::plan_edits(&found.forward, &[], Accepted::Nothing);
     if edits.is_empty() {
         Ok(())
     } else {

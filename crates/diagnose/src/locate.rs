@@ -42,6 +42,15 @@ pub(crate) fn locate(diagnostics: &Diagnostics, name: &str) -> Vec<LocateResult>
     found
 }
 
+/// Returns the cluster IPs of the Service `namespace/name`, or none if it does not exist.
+pub(crate) async fn cluster_ips(
+    diagnostics: &Diagnostics,
+    name: &str,
+) -> Result<Vec<IpAddr>, String> {
+    let Some(kube) = &diagnostics.kube else { return Ok(Vec::new()) };
+    kube.cluster_ips(name).await.map_err(|why| format!("cannot list Services: {why}"))
+}
+
 fn lease_matches(lease: &LeaseInfo, name: &str, address: Option<IpAddr>) -> bool {
     let pod = lease.pod.as_deref().unwrap_or(&lease.key.container_id);
     let named = pod == name || pod.split_once('/').is_some_and(|(_, short)| short == name);

@@ -100,6 +100,7 @@ async fn execute(
         Request::TestEnd(run) => json(&sessions.tests.end(run)?),
         Request::Report { names } => json(&report::gather(diagnostics, names).await?),
         Request::Locate(name) => json(&locate::locate(diagnostics, &name)),
+        Request::LocateService(name) => json(&locate::cluster_ips(diagnostics, &name).await?),
         Request::Resolve(query) => json(&resolve(diagnostics, query).await),
         Request::HostPort(query) => json(&destination::host_port(diagnostics, &query)),
         Request::TraceHop(flow) => json(&trace::trace_hop(diagnostics, flow).await?),

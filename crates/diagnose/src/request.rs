@@ -22,6 +22,8 @@ pub enum Request {
     },
     /// Looks up a pod name or an address. The response is a list of [`crate::LocateResult`].
     Locate(String),
+    /// Looks up the Service `namespace/name`. The response is the list of its cluster IPs.
+    LocateService(String),
     /// The response is a [`destination::Destination`].
     Resolve(destination::Query),
     /// The response is the address and port of the pod that has this host port, if any.

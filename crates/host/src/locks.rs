@@ -10,9 +10,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// - `Replica::tail` (tokio), while ledger entries are synced to disk: they are published in order, and
 ///   only once they are durable;
 /// - `Core::start_lock` (tokio), while the Raft engine is started, replaced or recovered;
-/// - `write_lock` in the stores for transfers, API server responses and policy, while a file is
-///   written on a blocking thread. Readers take the separate lock of the value, so they do not
-///   wait.
+/// - `write_lock` in the stores for transfers, API server responses, policy and Services, while a
+///   file is written on a blocking thread. Readers take the separate lock of the value, so they do
+///   not wait.
 ///
 /// Lock order (the lock on the left is taken first):
 ///
@@ -24,6 +24,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// consensus: Core::start_lock ─► Replica::tail     Core::head_hook ─► mesh: head, cluster
 /// mesh: view_inputs ─► records, pool, liveness (one at a time);  keys ─► cluster, ranges
 /// policy feed: write_lock ─► state ─► inbox of `policy`
+/// services: write_lock, report ─► table
 /// files: write_lock ─► value
 /// controller: KubeContext::departures ─► cache
 /// ```

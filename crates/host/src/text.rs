@@ -43,6 +43,12 @@ pub fn join_first(items: impl ExactSizeIterator<Item: Display>, limit: usize) ->
     if more > 0 { format!("{first} and {more} more") } else { first }
 }
 
+/// Returns true if `prefix` starts the qualified name `namespace/name`, or its `name` part.
+pub fn matches_name_prefix(qualified: &str, prefix: &str) -> bool {
+    let short = qualified.split_once('/').map_or(qualified, |(_, short)| short);
+    qualified.starts_with(prefix) || short.starts_with(prefix)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

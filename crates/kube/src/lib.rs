@@ -35,6 +35,7 @@ mod outage;
 mod permission;
 mod pod_cidr;
 mod pod_names;
+pub mod problem_events;
 pub mod proxy;
 pub mod record;
 pub mod recovery;
@@ -61,7 +62,7 @@ use weft_proto::api::{KubernetesRequests, KubernetesStatus};
 
 use fallback::Connectivity;
 use request_stats::RequestStats;
-use weft_config::Config;
+use weft_config::{Config, ServiceProxyMode};
 use weft_host::lock;
 
 /// Name of weft's ConfigMap and of the Secret with the cluster keys.
@@ -81,6 +82,7 @@ struct Inner {
     kubeconfig: Option<(PathBuf, u64)>,
     namespace: String,
     node: String,
+    depends_on_own_proxy: bool,
     stats: Mutex<RequestStats>,
 }
 
@@ -99,6 +101,8 @@ impl Kube {
             kubeconfig: config.kubernetes.kubeconfig.clone().map(|path| (path, hash)),
             namespace: config.kubernetes.namespace.clone(),
             node: config.node_name.clone(),
+            depends_on_own_proxy: config.service_proxy == ServiceProxyMode::On
+                && config.kubernetes.service_address_in_use().is_some(),
             stats: Mutex::new(RequestStats::new(Instant::now())),
         };
         Ok(Some(Self { inner: Arc::new(inner) }))
@@ -108,6 +112,16 @@ impl Kube {
     /// server is reachable, and picks up rotated tokens by itself.
     pub fn client(&self) -> kube::Client {
         self.inner.client.clone()
+    }
+
+    /// Returns a client for watches, whose requests are counted in the request statistics.
+    pub fn watch_client(&self) -> watch::ObservedClient {
+        let counter = self.clone();
+        let count = move |verb, resource, outcome: watch::Outcome<'_>| {
+            counter.count_request(verb, resource, &outcome.code());
+        };
+        watch::ObservedClient::new(self.client(), Arc::new(count))
+            .with_outage_end_signal(self.outage_end_signal())
     }
 
     /// Returns the name of this node's Node object.
@@ -123,6 +137,11 @@ impl Kube {
     /// Returns the URL of the API server.
     pub fn server(&self) -> &str {
         &self.inner.server
+    }
+
+    /// Returns true if the API server's address is a Service that this agent itself is to serve.
+    pub fn depends_on_own_proxy(&self) -> bool {
+        self.inner.depends_on_own_proxy
     }
 
     fn stats(&self) -> std::sync::MutexGuard<'_, RequestStats> {

@@ -1,20 +1,25 @@
-//! Finds out how kube-proxy recognizes pod traffic, from the configuration that it serves on every
-//! node.
+//! Finds out how kube-proxy recognizes pod traffic and where it opens NodePorts, from the
+//! configuration that it serves on every node.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use weft_http::{Request, Response};
+use weft_proto::Family;
 use weft_proto::names::VETH_PREFIX;
 
 /// kube-proxy's default metrics port.
-const METRICS_PORT: u16 = 10249;
-/// Timeout for fetching kube-proxy's `/configz`. It is short because kube-proxy runs on this
-/// machine.
-const CONFIGZ_TIMEOUT: Duration = Duration::from_secs(2);
+pub const METRICS_PORT: u16 = 10249;
+/// kube-proxy's default health port.
+const HEALTH_PORT: u16 = 10256;
+/// The key of kube-proxy's configuration in the `/configz` response.
+const CONFIGZ_SECTION: &str = "kubeproxy.config.k8s.io";
+/// Timeout of a request. It is short because kube-proxy runs on this machine.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of the `/configz` response in bytes, far more than kube-proxy sends. The limit is
 /// needed because any process may bind the port while kube-proxy is down.
 const MAX_RESPONSE_LEN: usize = 256 << 10;
@@ -51,6 +56,15 @@ pub enum MasqueradeCause {
     Bridge,
     /// Pods are recognized by this interface name prefix, which weft's interfaces do not have.
     Prefix(String),
+}
+
+/// The node's addresses on which NodePorts are open.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodePortSettings {
+    /// The CIDRs that contain the addresses. Empty for only the Node's primary addresses.
+    pub cidrs: Vec<IpNet>,
+    /// Whether 127.0.0.1 counts if one of the CIDRs contains it.
+    pub localhost: bool,
 }
 
 /// The most recent settings received from kube-proxy.
@@ -94,25 +108,55 @@ pub async fn fetch_cluster_cidrs() -> Option<Vec<IpNet>> {
 
 /// Fetches kube-proxy's settings. Returns `None` if it does not respond.
 pub async fn fetch_settings() -> Option<Settings> {
-    parse_configz(&tokio::time::timeout(CONFIGZ_TIMEOUT, get_configz()).await.ok()?.ok()?.body)
+    parse_configz(&fetch(METRICS_PORT, "/configz").await?.body)
 }
 
-async fn get_configz() -> Result<Response, weft_http::Error> {
-    // If the cluster's primary address family is IPv6, kube-proxy listens only on `::1`.
-    let stream = match TcpStream::connect((Ipv4Addr::LOCALHOST, METRICS_PORT)).await {
-        Ok(stream) => stream,
-        Err(_) => TcpStream::connect((Ipv6Addr::LOCALHOST, METRICS_PORT)).await?,
+/// Fetches where kube-proxy opens NodePorts. Returns `None` if it does not respond.
+pub async fn fetch_node_port_settings() -> Option<NodePortSettings> {
+    let all: Value = serde_json::from_slice(&fetch(METRICS_PORT, "/configz").await?.body).ok()?;
+    all.get(CONFIGZ_SECTION).map(parse_node_port_settings)
+}
+
+fn parse_node_port_settings(config: &Value) -> NodePortSettings {
+    let mode = string_field(config, "mode");
+    let listed = field(config, "nodePortAddresses").and_then(Value::as_array);
+    let cidrs = match listed.filter(|listed| !listed.is_empty()) {
+        // The keyword `primary` results in an empty list.
+        Some(listed) => listed.iter().filter_map(|it| it.as_str()?.parse().ok()).collect(),
+        None if mode == "nftables" => Vec::new(),
+        None => Family::ALL.map(Family::default_route).into(),
     };
-    Request::new("GET", "localhost", "/configz")
-        .max_response_bytes(MAX_RESPONSE_LEN)
-        .send(stream)
-        .await
+    let localhost = field(config, "iptables").and_then(|it| field(it, "localhostNodePorts"));
+    let is_disabled = localhost.and_then(Value::as_bool) == Some(false);
+    NodePortSettings { cidrs, localhost: matches!(mode, "" | "iptables") && !is_disabled }
+}
+
+/// Returns whether kube-proxy has completed a sync since it started, or `None` if kube-proxy does
+/// not respond on its health port. weft's own response there has the field `proxy`.
+pub async fn fetch_has_synced() -> Option<bool> {
+    let health: Value = serde_json::from_slice(&fetch(HEALTH_PORT, "/healthz").await?.body).ok()?;
+    let last_sync = health["lastUpdated"].as_str().filter(|_| health["proxy"].is_null())?;
+    // Go's zero time is in the year 1.
+    Some(!last_sync.starts_with("0001-"))
+}
+
+async fn fetch(port: u16, path: &str) -> Option<Response> {
+    tokio::time::timeout(REQUEST_TIMEOUT, get(port, path)).await.ok()?.ok()
+}
+
+async fn get(port: u16, path: &str) -> Result<Response, weft_http::Error> {
+    // If the cluster's primary address family is IPv6, kube-proxy listens only on `::1`.
+    let stream = match TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
+        Ok(stream) => stream,
+        Err(_) => TcpStream::connect((Ipv6Addr::LOCALHOST, port)).await?,
+    };
+    Request::new("GET", "localhost", path).max_response_bytes(MAX_RESPONSE_LEN).send(stream).await
 }
 
 /// Parses the `/configz` response. On k3s, it also contains the configuration of other components.
 fn parse_configz(body: &[u8]) -> Option<Settings> {
     let all: Value = serde_json::from_slice(body).ok()?;
-    let config = all.get("kubeproxy.config.k8s.io")?;
+    let config = all.get(CONFIGZ_SECTION)?;
     let local = field(config, "detectLocal");
     let (cluster_cidrs, detection_mismatch) = match string_field(config, "detectLocalMode") {
         "" | "ClusterCIDR" => (parse_cluster_cidrs(config, local), None),
@@ -189,6 +233,25 @@ mod tests {
             })
         });
         assert_eq!(fetched, Some(vec!["fd00:42::/56".parse().unwrap()]));
+    }
+
+    #[test]
+    fn node_port_addresses_depend_on_the_mode() {
+        for (config, cidrs, localhost) in [
+            (r#"{"mode":"","nodePortAddresses":null}"#, "[0.0.0.0/0, ::/0]", true),
+            (r#"{"iptables":{"localhostNodePorts":false}}"#, "[0.0.0.0/0, ::/0]", false),
+            (r#"{"mode":"ipvs"}"#, "[0.0.0.0/0, ::/0]", false),
+            (r#"{"mode":"nftables"}"#, "[]", false),
+            (r#"{"nodePortAddresses":["primary"]}"#, "[]", true),
+            (r#"{"Mode":"nftables","NodePortAddresses":["10.0.0.0/8"]}"#, "[10.0.0.0/8]", false),
+        ] {
+            let found = parse_node_port_settings(&config.parse().unwrap());
+            assert_eq!(
+                (format!("{:?}", found.cidrs).as_str(), found.localhost),
+                (cidrs, localhost),
+                "{config}"
+            );
+        }
     }
 
     #[test]

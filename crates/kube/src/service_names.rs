@@ -1,4 +1,4 @@
-//! Maps addresses and NodePorts to Service names, for the flow list.
+//! Maps between the names and the addresses of Services, for the diagnostic commands.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -79,6 +79,20 @@ impl Kube {
         let mut names = ServiceNames::default();
         self.visit_services(|service| names.add(&service)).await?;
         Ok(names)
+    }
+
+    /// Returns the cluster IPs of the Service `namespace/name`, or none if it does not exist.
+    pub async fn cluster_ips(&self, qualified_name: &str) -> Result<Vec<IpAddr>, KubeError> {
+        let (namespace, name) = qualified_name.split_once('/').unwrap_or_default();
+        let params = ListParams::default()
+            .fields(&format!("metadata.namespace={namespace},metadata.name={name}"));
+        let found = self.list_page::<Service>(LIST, PATH, &params).await?.items.pop();
+        let spec = found.unwrap_or_default().spec;
+        let all = spec["clusterIPs"]
+            .as_array()
+            .cloned()
+            .unwrap_or_else(|| vec![spec["clusterIP"].clone()]);
+        Ok(all.iter().filter_map(|text| text.as_str()?.parse().ok()).collect())
     }
 
     /// Calls `visit` for each service. Returns false if there are more than 10,000.

@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::BackendError;
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
-use weft_kube::event_queue::{EVENT_DEBOUNCE_DELAY, EventQueue};
+use weft_kube::Kube;
 use weft_kube::events::Emitter;
-use weft_kube::watch::{ObservedClient, Outcome};
-use weft_kube::{Kube, KubeError};
+use weft_kube::problem_events::publish_problems;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{Member, PeerNet};
 use weft_policy::NO_POLICY;
@@ -24,11 +22,6 @@ use weft_policy::feed::{CACHE_FILE, Feed, FeedStatus};
 use weft_policy::objects::{PolicyKind, PolicyRef, Problem};
 use weft_proto::api::{Condition, Health, PolicyStatus, Reason};
 use weft_proto::id::NodeId;
-
-/// Interval between checks for policy problems.
-const PROBLEM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the agent tries to publish the Event that a network policy's problem is resolved.
-const RESOLVED_PROBLEM_TTL: Duration = Duration::from_secs(600);
 
 /// Network policy on this node: the engine, and the feed of API objects to it.
 pub struct NetworkPolicy {
@@ -139,7 +132,8 @@ impl NetworkPolicy {
                 let cache = self.policy_file().zip(self.policy_cluster_id());
                 let node = kube.node_name().to_owned();
                 let members = Arc::clone(&self);
-                let api = api_client(&kube)
+                let api = kube
+                    .watch_client()
                     .with_agent_count(move || members.consensus.ledger().members().count());
                 feed.clone().run(api, node, cache).await;
             }
@@ -165,58 +159,16 @@ impl NetworkPolicy {
         let Some(engine) = &self.policy else {
             return std::future::pending().await;
         };
-        let mut queues: BTreeMap<PolicyRef, (EventQueue, Instant)> = BTreeMap::new();
-        loop {
-            tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
-            if !self.consensus.is_leader() {
-                queues.clear();
-                continue;
-            }
-            let problems = group_by_policy(engine.report().problems);
-            let now = Instant::now();
-            for policy in problems.keys() {
-                let (_, last) =
-                    queues.entry(policy.clone()).or_insert_with(|| (EventQueue::default(), now));
-                *last = now;
-            }
-            queues.retain(|_, (_, last)| now.duration_since(*last) < RESOLVED_PROBLEM_TTL);
-            let mut done = Vec::new();
-            for (policy, (queue, _)) in &mut queues {
-                queue.set_repeat_interval(events.repeat_interval());
-                let conditions = problems.get(policy).map_or(&[][..], Vec::as_slice);
-                for event in queue.due(conditions, EVENT_DEBOUNCE_DELAY, Instant::now()) {
-                    match events.emit(&object_reference(policy), &event).await {
-                        // `NotFound` means that the policy was deleted with its namespace, so the
-                        // Event has no recipient.
-                        Ok(()) | Err(KubeError::NotFound(_)) => {
-                            queue.mark_delivered(&event, Instant::now());
-                            if !event.warning {
-                                done.push(policy.clone());
-                            }
-                        }
-                        Err(error) => tracing::debug!(%policy, "Event not delivered: {error}"),
-                    }
-                }
-            }
-            queues.retain(|policy, _| !done.contains(policy));
-        }
+        let problems =
+            || self.consensus.is_leader().then(|| group_by_policy(engine.report().problems));
+        publish_problems(&events, problems, object_reference).await;
     }
 }
 
 /// Creates the feed of API objects to the policy engine, if there are both an API server and a
 /// policy engine.
 pub fn create_feed(engine: Option<&EngineHandle>, kube: Option<&Kube>) -> Option<Feed> {
-    Some(Feed::new(api_client(kube?), engine?))
-}
-
-/// Returns an API server client whose requests are counted in the agent's request statistics.
-fn api_client(kube: &Kube) -> ObservedClient {
-    let counter = kube.clone();
-    let count = move |verb, resource, outcome: Outcome<'_>| {
-        counter.count_request(verb, resource, &outcome.code());
-    };
-    ObservedClient::new(kube.client(), Arc::new(count))
-        .with_outage_end_signal(kube.outage_end_signal())
+    Some(Feed::new(kube?.watch_client(), engine?))
 }
 
 fn group_by_policy(problems: Vec<Problem>) -> BTreeMap<PolicyRef, Vec<Condition>> {

@@ -10,6 +10,7 @@ pub mod policy;
 pub mod report;
 pub mod request_stats;
 pub mod screen;
+pub mod services;
 mod text;
 mod view;
 pub mod weave;

@@ -94,6 +94,9 @@ pub fn render(status: &Status, api: &StatsSnapshot, process: Option<&Process>) -
     if let Some(policy) = &status.policy {
         super::policy::write_metrics(&mut out, policy);
     }
+    if let Some(services) = &status.services {
+        super::services::write_metrics(&mut out, services);
+    }
     write_kubernetes(&mut out, status);
     write_api(&mut out, api);
     write_weave_aliases(&mut out, status, api);

@@ -67,6 +67,9 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
     if let Some(policy) = &status.policy {
         section("policy", &super::policy::summary_line(policy));
     }
+    if let Some(services) = &status.services {
+        section("services", &super::services::summary_line(services));
+    }
     if let Some(item) = &status.kubernetes {
         section("kubernetes", &kubernetes_section(item));
     }

@@ -14,6 +14,7 @@ mod detach;
 mod hot_paths;
 mod packets;
 mod scale;
+mod services;
 
 use std::process::ExitCode;
 
@@ -21,7 +22,7 @@ use anyhow::{Result, bail};
 
 const USAGE: &str =
     "\
-usage: bench attach|check|compare|compile|datapath|detach|hot-path|meshes|packets|scale [ARGUMENT]...
+usage: bench BENCHMARK [ARGUMENT]...
   attach                          ADD and DEL latency, compared with raw netlink and the reference plugins
   check                           compare `attach`, `datapath` and hot path results with the baseline
   compare                         ADD, latency and throughput, compared with an earlier version
@@ -31,7 +32,8 @@ usage: bench attach|check|compare|compile|datapath|detach|hot-path|meshes|packet
   hot-path NAME COUNT             run a pure hot path COUNT times, for `check`
   meshes COUNT                    run COUNT meshes with real QUIC in this process, for `scale quic`
   packets                         effect of policies on connection rate and latency
-  scale [mesh|kernel|agents|living|quic|plots]... [--nodes N,N] [--out DIR]   up to 5,000 nodes";
+  scale [mesh|kernel|agents|living|quic|plots]... [--nodes N,N] [--out DIR]   up to 5,000 nodes
+  services [kube-proxy|scaling]...   the service proxy, compared with kube-proxy and at larger sizes";
 
 fn main() -> Result<ExitCode> {
     if std::env::var_os("CNI_COMMAND").is_some() {
@@ -53,6 +55,7 @@ fn main() -> Result<ExitCode> {
         Some("meshes") => scale::quic::run_child(&rest),
         Some("packets") => packets::run(),
         Some("scale") => scale::run(&rest),
+        Some("services") => services::run(&rest),
         Some(other) => bail!("unknown benchmark `{other}`\n{USAGE}"),
         None => bail!("{USAGE}"),
     }?;

@@ -50,6 +50,22 @@ impl KubeCluster {
     pub fn start(nodes: u8, archives: &[PathBuf]) -> Result<Self> {
         let binaries = Binaries::all()?;
         let options = Options::from_env(&binaries)?;
+        Self::start_with(binaries, options, nodes, archives)
+    }
+
+    /// Like [`Self::start`], but no node runs kube-proxy.
+    pub fn start_without_kube_proxy(nodes: u8, archives: &[PathBuf]) -> Result<Self> {
+        let binaries = Binaries::all()?;
+        let options = Options { proxy: None, ..Options::from_env(&binaries)? };
+        Self::start_with(binaries, options, nodes, archives)
+    }
+
+    fn start_with(
+        binaries: Binaries,
+        options: Options,
+        nodes: u8,
+        archives: &[PathBuf],
+    ) -> Result<Self> {
         let mut cluster = Self::prepare(binaries, options, archives)?;
         let families = cluster.families();
         let spec = Spec {
@@ -230,12 +246,12 @@ impl KubeCluster {
     pub fn describe_versions(&self) -> Result<String> {
         let version = |name: &str| Ok::<_, anyhow::Error>(self.binaries.version(name)?.text);
         Ok(format!(
-            "Kubernetes {}, containerd {}, etcd {}, kube-proxy {} with {}, {}",
+            "Kubernetes {}, containerd {}, etcd {}, kube-proxy {} ({}), {}",
             version("kube-apiserver")?,
             version("containerd")?,
             version("etcd")?,
             version("kube-proxy")?,
-            self.options.proxy,
+            self.options.proxy.as_deref().unwrap_or("not running"),
             join_families(self.options.families, |family| family),
         ))
     }

@@ -33,8 +33,8 @@ pub(crate) struct Spec {
     pub(crate) binaries: PathBuf,
     /// Kubelet version, which determines the options that it accepts.
     pub(crate) kubelet: Version,
-    /// The mode of kube-proxy.
-    pub(crate) proxy: String,
+    /// The mode of kube-proxy, or `None` if the node starts without it.
+    pub(crate) proxy: Option<String>,
     pub(crate) images: PathBuf,
     /// Namespace and name of the bridge that connects the nodes.
     pub(crate) underlay: Netns,
@@ -108,10 +108,7 @@ impl KubeNode {
                 write_json(&file, &kubeconfig(url, ca_path, token))?;
             }
             write_json(&etc("kubernetes/kubelet.json"), &self.kubelet_config())?;
-            let mut proxy = self.kube_proxy_config();
-            proxy["hostnameOverride"] = json!(spec.name);
-            proxy["clientConnection"] = json!({"kubeconfig": "/etc/kubernetes/kube-proxy.conf"});
-            write_json(&etc("kubernetes/kube-proxy.json"), &proxy)?;
+            self.set_kube_proxy(spec.proxy.as_deref())?;
         }
         // containerd 2 also accepts config version 2, but it applies the snapshotter setting only
         // if a runtime is configured. `restrict_oom_score_adj` is for machines without
@@ -139,6 +136,24 @@ impl KubeNode {
         );
         fs::write(etc("containerd/config.toml"), containerd)?;
         Ok(())
+    }
+
+    /// Starts kube-proxy in this mode or, with `None`, stops it and leaves its rules in place.
+    pub fn set_kube_proxy(&self, mode: Option<&str>) -> Result<()> {
+        let file = self.file("etc/kubernetes/kube-proxy.json");
+        if fs::remove_file(&file).is_ok() && self.process.is_some() {
+            self.output(&["pkill", "-x", "kube-proxy"])?;
+        }
+        let Some(mode) = mode else { return Ok(()) };
+        let mut config = self.kube_proxy_config();
+        config["mode"] = json!(mode);
+        config["hostnameOverride"] = json!(self.spec.name);
+        config["clientConnection"] = json!({"kubeconfig": "/etc/kubernetes/kube-proxy.conf"});
+        if self.spec.proxy.is_none() {
+            // Like weft's proxy, masquerade clients of cluster IPs that are not pods.
+            config["clusterCIDR"] = json!(join_families(self.spec.families, Family::pod_cidr));
+        }
+        write_json(&file, &config)
     }
 
     /// Returns the part of kube-proxy's configuration that all nodes share.

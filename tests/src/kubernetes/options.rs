@@ -14,7 +14,8 @@ const FAMILY_VAR: &str = "WEFT_E2E_FAMILY";
 /// supports them.
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
-    pub(crate) proxy: String,
+    /// The mode of kube-proxy, or `None` for a cluster without it.
+    pub(crate) proxy: Option<String>,
     /// Address families of nodes, Services and pods. The first is the primary family.
     pub(crate) families: &'static [Family],
 }
@@ -35,6 +36,6 @@ impl Options {
             "6" => &[Family::V6],
             other => bail!("{FAMILY_VAR} must be 4, dual or 6, not {other}"),
         };
-        Ok(Self { proxy: env_or(PROXY_VAR, default_proxy), families })
+        Ok(Self { proxy: Some(env_or(PROXY_VAR, default_proxy)), families })
     }
 }

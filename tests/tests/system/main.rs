@@ -61,6 +61,7 @@ mod repair;
 mod restart;
 mod scale_down;
 mod scripts;
+mod service_proxy;
 mod services;
 mod settings;
 mod storm;

@@ -17,9 +17,10 @@ fn denied_requests(api: &weft_tests::ApiServer) -> Vec<String> {
     denied.map(|logged| format!("{} {}", logged.verb.as_str(), logged.resource)).collect()
 }
 
-/// Exercises bootstrap, Nodes and Events. Returns the permissions that were not used.
+/// Exercises bootstrap, Nodes, Events and Services. Returns the permissions that were not used.
 fn exercise_node_lifecycle() -> Result<BTreeSet<String>> {
-    let mut cluster = Cluster::builder().kubernetes().range("").start()?;
+    let mut cluster =
+        Cluster::builder().kubernetes().range("").env("SERVICE_PROXY", "on").start()?;
     let read = |cluster: &Cluster, what: &str, times: u64| {
         let api = cluster.api()?;
         wait_until(what, CONDITION_TIMEOUT, || {

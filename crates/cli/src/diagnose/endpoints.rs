@@ -1,17 +1,19 @@
-//! Resolves the pod names and addresses that an operator gives as the endpoints of a connection.
+//! Resolves the names and addresses that an operator gives as the endpoints of a connection.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use weft_diagnose::{LocateResult, Request};
 use weft_host::text::join_first;
+use weft_proto::api::Status;
 
 use super::{parse_reply, run_on_nodes};
 use crate::client::Client;
 
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
+const SERVICE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A pod, a node, or an external address.
 #[derive(Debug, Clone)]
@@ -65,4 +67,27 @@ pub(super) fn locate(client: &Client, name: &str) -> anyhow::Result<Endpoint> {
             join_first(unreachable.iter(), 4)
         ),
     })
+}
+
+/// Like [`locate`], but a `NAMESPACE/NAME` that no pod has may also be that of a Service.
+pub(super) fn locate_destination(client: &Client, name: &str) -> anyhow::Result<Endpoint> {
+    match locate(client, name) {
+        Err(no_pod) if name.contains('/') => {
+            let addresses = cluster_ips(client, name).map_err(|why| anyhow!("{no_pod}; {why}"))?;
+            Ok(Endpoint { node: None, pod: None, addresses })
+        }
+        located => located,
+    }
+}
+
+/// Returns the cluster IPs of the Service `NAMESPACE/NAME`, of which there is at least one.
+pub(super) fn cluster_ips(client: &Client, name: &str) -> anyhow::Result<Vec<IpAddr>> {
+    let local: Status = client.get_json("/v1/status")?;
+    let request = Request::LocateService(name.to_owned());
+    let replies = run_on_nodes(client, &[local.node.name], &request, SERVICE_LOOKUP_TIMEOUT)?;
+    let addresses: Vec<IpAddr> =
+        parse_reply(replies.first().context("the agent returned no reply")?)
+            .map_err(|why| anyhow!("{why}"))?;
+    ensure!(!addresses.is_empty(), "there is no Service `{name}` with a cluster IP");
+    Ok(addresses)
 }

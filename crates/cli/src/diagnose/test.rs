@@ -13,6 +13,7 @@ use weft_diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 use weft_diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
 use weft_host::text::{pluralize, sanitize};
 
+use super::endpoints::cluster_ips;
 use super::{exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
 use crate::out::Printer;
@@ -32,9 +33,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(6);
 pub(crate) struct TestArgs {
     /// Test only between these nodes; by default, all nodes (at most 256)
     nodes: Vec<String>,
-    /// Also connect from every node to this TCP server, such as a service or an external host
+    /// Also connect from every node to this TCP server; HOST may be a Service as NAMESPACE/NAME
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
-    to: Vec<(String, SocketAddr)>,
+    to: Vec<Server>,
     /// Also query this DNS server from every node
     #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = parse_dns_server)]
     dns: Vec<SocketAddr>,
@@ -45,14 +46,40 @@ pub(crate) struct TestArgs {
     output: OutputArg,
 }
 
-fn parse_server(text: &str) -> Result<(String, SocketAddr), String> {
+/// A value of `--to`.
+#[derive(Debug, Clone)]
+enum Server {
+    /// The text as given, and the address that it resolves to.
+    Host(String, SocketAddr),
+    /// A Service's `NAMESPACE/NAME` and port.
+    Service(String, u16),
+}
+
+impl Server {
+    /// Returns the name for the output, and the address to connect to.
+    fn resolve(&self, client: &Client) -> anyhow::Result<(String, SocketAddr)> {
+        Ok(match self {
+            Self::Host(text, address) => (text.clone(), *address),
+            Self::Service(name, port) => {
+                (format!("{name}:{port}"), (cluster_ips(client, name)?[0], *port).into())
+            }
+        })
+    }
+}
+
+fn parse_server(text: &str) -> Result<Server, String> {
+    if let Some((name, port)) = text.split_once(':').filter(|(name, _)| name.contains('/')) {
+        let port =
+            port.parse().map_err(|_| "expected NAMESPACE/NAME:PORT, such as shop/db:5432")?;
+        return Ok(Server::Service(name.to_owned(), port));
+    }
     let mut resolved = text
         .to_socket_addrs()
         .map_err(|error| format!("{error}; expected HOST:PORT, such as 192.0.2.1:443"))?;
     let first = resolved.next().ok_or("the name does not resolve to any address")?;
     // Prefer IPv4: few nodes lack it, but many have no IPv6 route.
     let address = [first].into_iter().chain(resolved).find(SocketAddr::is_ipv4).unwrap_or(first);
-    Ok((text.to_owned(), address))
+    Ok(Server::Host(text.to_owned(), address))
 }
 
 fn parse_dns_server(text: &str) -> Result<SocketAddr, &'static str> {
@@ -75,12 +102,9 @@ fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
         "--to and --dns: at most {MAX_EXTERNAL_TARGETS} servers in total"
     );
     let start = Instant::now();
+    let targets = args.to.iter().map(|it| it.resolve(client)).collect::<Result<_, _>>()?;
     let plan = Plan { dns: args.dns.clone(), name: args.name.clone(), ..Plan::default() };
-    let test = run_test_steps(
-        client,
-        &args.nodes,
-        Test { plan, targets: args.to.clone(), ..Test::default() },
-    )?;
+    let test = run_test_steps(client, &args.nodes, Test { plan, targets, ..Test::default() })?;
     let mut checks = test.evaluate();
     super::denials::add_policy_hints(client, &test, &mut checks);
     let failed = checks.iter().find(|check| check.result == CheckResult::Failed);

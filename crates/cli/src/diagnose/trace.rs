@@ -15,7 +15,7 @@ use weft_diagnose::trace::{Flow, Hop, MAX_WATCH_SECONDS, Step};
 use weft_host::text::{join_first, sanitize};
 use weft_kube::service_backends::Frontend;
 
-use super::endpoints::locate;
+use super::endpoints::{locate, locate_destination};
 use super::test::run_test_steps;
 use super::{exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
@@ -38,7 +38,7 @@ const PROTOCOLS: [(&str, u8); 3] = [("tcp", 6), ("udp", 17), ("sctp", 132)];
 pub(crate) struct TraceArgs {
     /// Source: a pod (NAMESPACE/NAME, NAME or its IP address), or a node's IP address
     from: String,
-    /// Destination: a pod, or any IP address, such as that of a node or a service
+    /// Destination: a pod, a Service (NAMESPACE/NAME), or any IP address
     to: String,
     /// Destination port as PORT or PORT/PROTOCOL: 80, 53/udp
     #[arg(value_parser = parse_port)]
@@ -105,7 +105,7 @@ pub(crate) fn trace(client: &Client, args: &TraceArgs) -> ExitCode {
 }
 
 fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
-    let (mut from, mut to) = (locate(client, &args.from)?, locate(client, &args.to)?);
+    let (mut from, mut to) = (locate(client, &args.from)?, locate_destination(client, &args.to)?);
     let pairs =
         from.addresses.iter().flat_map(|from| to.addresses.iter().map(move |to| (*from, *to)));
     let pair = pairs.into_iter().find(|(from, to)| from.is_ipv4() == to.is_ipv4());

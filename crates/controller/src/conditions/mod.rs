@@ -84,6 +84,8 @@ fn unauthenticated(error: &KubeError) -> Condition {
 
 /// Returns the condition that explains why a first start is blocked on the API server.
 pub(crate) fn startup_blocked(kube: &Kube, what: &str, error: &KubeError) -> Condition {
+    const OWN_PROXY_HINT: &str = "set KUBE_APISERVER to the API server's own address, which `kubectl cluster-info` shows: \
+         without kube-proxy, its Service address works only after weft has started";
     let server = kube.server();
     match error {
         KubeError::Unauthorized(_) => {
@@ -107,6 +109,7 @@ pub(crate) fn startup_blocked(kube: &Kube, what: &str, error: &KubeError) -> Con
             Reason::KubernetesAway,
             format!("the first start is waiting for the API server {server} ({what}): {why}"),
             hint_for_error(why)
+                .or(kube.depends_on_own_proxy().then_some(OWN_PROXY_HINT))
                 .unwrap_or(
                     "check that the API server is running; if this is a Service address, this \
                      node needs a default route and kube-proxy (`kubectl -n kube-system get pod \

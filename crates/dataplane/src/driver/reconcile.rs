@@ -12,6 +12,7 @@ use super::super::{observe, takeover};
 use super::{Driver, Sockets, nftables_error};
 use crate::error::{DataplaneError, netlink_error};
 use crate::firewall::transaction;
+use crate::foreign::accept_rules::Accepted;
 use crate::foreign::{
     cni_chains, conntrack_usage, forward_chains, iptables_legacy, policy_routing,
 };
@@ -191,11 +192,13 @@ impl Driver {
             // The desired state is not known yet.
             return Ok(found);
         }
-        let edits = forward_chains::plan_edits(
-            &found.forward,
-            &self.target.desired.ranges,
-            self.config.forward_accept,
-        );
+        let accepted = match (self.config.forward_accept, self.config.serves_services) {
+            (false, _) => Accepted::Nothing,
+            (true, false) => Accepted::Pods,
+            (true, true) => Accepted::PodsAndServices,
+        };
+        let edits =
+            forward_chains::plan_edits(&found.forward, &self.target.desired.ranges, accepted);
         if edits.is_empty() {
             return Ok(found);
         }

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
+use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ, POD_GROUP, VXLAN, WIREGUARD};
 
 use super::spec::{AddRule, ElementKey, Elements, RuleSpec, Ruleset, SETS, net};
 use crate::DataplaneConfig;
@@ -281,11 +281,9 @@ fn snat_to_overlay(rule: Rule, family: Family, overlay: Option<Ipv4Addr>) -> Rul
     }
 }
 
-/// Applies the same SNAT as `snat_to_overlay` to packets that kube-proxy has marked for
-/// masquerading.
+/// Applies the same SNAT as `snat_to_overlay` to packets that kube-proxy or weft's service proxy
+/// has marked for masquerading.
 fn snat_kube_proxy_marked(overlay: Option<Ipv4Addr>, add: &mut AddRule<'_>) {
-    /// kube-proxy's default `iptablesMasqueradeBit`, which is rarely changed.
-    const KUBE_MARK_MASQ: u32 = 1 << 14;
     if let Some(own) = overlay {
         let rule =
             Rule::default().oif_group(POD_GROUP).has_mark_bits(KUBE_MARK_MASQ).family(Family::V4);

@@ -2,7 +2,7 @@
 //!
 //! A chain in another table on the same hook can still drop what weft's rules accept. Examples are
 //! Docker's `ip filter FORWARD` with policy drop, and firewalld's chain that ends in a reject. In
-//! iptables' FORWARD chain, weft maintains two accept rules, like any program that uses iptables.
+//! iptables' FORWARD chain, weft maintains its accept rules, like any program that uses iptables.
 //! Other chains are only reported. The accept rules cannot override network policy, which is
 //! enforced in weft's own table on the same hook.
 //!
@@ -16,17 +16,16 @@ use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{BRIDGE, NFT_TABLE};
 
+use super::accept_rules::{Accepted, IPTABLES_CHAIN};
 use crate::desired::condition;
 use crate::firewall::spec::RuleSpec;
 use weft_netlink::codec::{Writer, attr, attrs, be32, be64, text};
 use weft_netlink::nft::batch::{Batch, encode_comment, ignore_enoent, nfgen_header, parse_comment};
-use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 
-/// The table and chain in which iptables-nft stores the rules of `iptables -A FORWARD`.
+/// The table in which iptables-nft stores the rules of `iptables -A FORWARD`.
 const IPTABLES_TABLE: &str = "filter";
-const IPTABLES_CHAIN: &str = "FORWARD";
 
 /// The base chains of other software that filter traffic.
 #[derive(Debug, Default)]
@@ -137,18 +136,18 @@ pub(crate) fn observe(
 impl ChainEffect {
     /// Records the chains that a rule may jump to.
     fn record_jumps(&mut self, rule: &[u8]) {
-        for (name, data) in expressions(rule) {
-            match name.as_str() {
-                "immediate" => {
-                    let chain = attr(data, 2).and_then(|data| attr(attr(data, 2)?, 2));
-                    self.jump_targets.extend(chain.map(text));
-                }
-                // A lookup into register 0, the verdict register, is a verdict map.
-                "lookup" => self.has_verdict_map |= attr(data, 3).and_then(be32) == Some(0),
-                _ => {}
-            }
-        }
+        self.jump_targets.extend(jump_target(rule));
+        self.has_verdict_map |= expressions(rule).any(|(name, data)| {
+            name == "lookup" && attr(data, 3).and_then(be32) == Some(NFT_REG_VERDICT)
+        });
     }
+}
+
+/// Returns the chain in a rule's `jump` or `goto` verdict.
+pub fn jump_target(rule: &[u8]) -> Option<String> {
+    expressions(rule).filter(|(name, _)| name == "immediate").find_map(|(_, data)| {
+        attr(attr(attr(data, 2)?, NFTA_DATA_VERDICT)?, NFTA_VERDICT_CHAIN).map(text)
+    })
 }
 
 /// Returns the pod CIDRs that are allowed by a rule reachable from the chain `first`. Other rules
@@ -169,16 +168,6 @@ fn reachable_allowed(effects: &BTreeMap<String, ChainEffect>, first: &str) -> BT
         );
     }
     allowed
-}
-
-/// Returns the accept rules that weft keeps in iptables' FORWARD chain, in order.
-fn accept_rules() -> [RuleSpec; 2] {
-    // iptables' encoding of `-i weft+` and `-o weft+`, which cover the pods' veths, the bridge and
-    // the tunnel.
-    [Rule::default().iif_prefix(BRIDGE), Rule::default().oif_prefix(BRIDGE)].map(|rule| RuleSpec {
-        chain: IPTABLES_CHAIN,
-        expressions: rule.counter().verdict(NF_ACCEPT, None).build(),
-    })
 }
 
 /// Returns the fingerprint of a rule, if the rule is weft's.
@@ -257,11 +246,11 @@ impl Chain {
 
 /// Plans the edits that put weft's accept rules where they are needed, and remove them elsewhere.
 /// Once they are applied, a second call returns no edits.
-pub fn plan_edits(chains: &[Chain], ranges: &[IpNet], enabled: bool) -> Vec<Edit> {
+pub fn plan_edits(chains: &[Chain], ranges: &[IpNet], accepted: Accepted) -> Vec<Edit> {
     let mut out = Vec::new();
-    let desired = accept_rules();
+    let desired = accepted.rules();
     for chain in chains.iter().filter(|chain| chain.is_iptables_forward()) {
-        let needed = enabled && chain.drops_pod_traffic(ranges);
+        let needed = !desired.is_empty() && chain.drops_pod_traffic(ranges);
         let ours: Vec<&RuleSummary> =
             chain.rules.iter().filter(|rule| rule.fingerprint.is_some()).collect();
         if needed && ours.len() == desired.len() && chain.has_accepts(&desired) {
@@ -278,7 +267,7 @@ pub fn plan_edits(chains: &[Chain], ranges: &[IpNet], enabled: bool) -> Vec<Edit
 
 /// Inserts and deletes weft's accept rules in iptables' FORWARD chain, in one transaction.
 pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), NetlinkError> {
-    let desired = accept_rules();
+    let desired = Accepted::PodsAndServices.rules();
     let mut batch = Batch::new(socket, IPTABLES_TABLE);
     for edit in edits {
         match edit {
@@ -303,7 +292,7 @@ pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), Ne
 
 /// Returns the chains that drop pod traffic.
 pub fn blockers<'a>(chains: &'a [Chain], ranges: &'a [IpNet]) -> impl Iterator<Item = &'a Chain> {
-    let desired = accept_rules();
+    let desired = Accepted::Pods.rules();
     chains
         .iter()
         .filter(move |chain| chain.drops_pod_traffic(ranges) && !chain.has_accepts(&desired))
@@ -454,6 +443,8 @@ fn fix_commands(family: &str, table: &str, chain: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_netlink::nft::expr::Rule;
+
     use std::time::{Duration, Instant};
 
     use super::*;

@@ -57,7 +57,7 @@ pub(crate) fn conditions(ranges: &[IpNet]) -> Vec<Condition> {
 }
 
 /// Returns the name of the iptables-legacy binary for a family.
-pub(crate) fn binary_name(family: Family) -> &'static str {
+pub fn binary_name(family: Family) -> &'static str {
     match family {
         Family::V4 => "iptables-legacy",
         Family::V6 => "ip6tables-legacy",
@@ -221,13 +221,24 @@ const WEFT_PREFIX: &[u8] = BRIDGE.as_bytes();
 /// Distance from an interface name to its mask.
 const IFACE_MASK_OFFSET: usize = 32;
 
+/// Returns the names of the user-defined chains in a table.
+pub fn chain_names(family: Family, table: &str) -> Vec<String> {
+    let (_, table) = read_table(family, table).unwrap_or_default();
+    let headers = entries(&table, family).filter(|entry| is_chain_header(entry, family));
+    headers.filter_map(|entry| header_name(entry, family)).collect()
+}
+
+/// Returns the chain name in the entry that starts a user-defined chain.
+fn header_name(entry: &[u8], family: Family) -> Option<String> {
+    target(entry, family)?.get(TARGET_HEADER_LEN..).map(text)
+}
+
 /// Returns whether a rule of `chain` mentions a network that overlaps one of `ranges`.
 pub fn chain_mentions(table: &[u8], family: Family, chain: &str, ranges: &[IpNet]) -> bool {
     let mut inside = false;
     entries(table, family).any(|entry| {
         if is_chain_header(entry, family) {
-            let name = target(entry, family).and_then(|target| target.get(TARGET_HEADER_LEN..));
-            inside = name.map(text).as_deref() == Some(chain);
+            inside = header_name(entry, family).as_deref() == Some(chain);
             return false;
         }
         inside && networks(entry, family).any(|net| overlaps_any(&net, ranges))

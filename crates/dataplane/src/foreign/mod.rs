@@ -1,6 +1,7 @@
 //! Detects kernel configuration of other software that affects pods. weft reports it, and does not
 //! modify that software's rules.
 
+pub mod accept_rules;
 pub(crate) mod cni_chains;
 pub(crate) mod conntrack_usage;
 pub mod forward_chains;

@@ -2,22 +2,22 @@
 
 use std::net::IpAddr;
 
+use weft_host::text::matches_name_prefix;
 use weft_proto::api::flows::{Flow, FlowEndpoint};
 
 /// Returns true if `filter` is the address, or a prefix of the pod's name or `namespace/name`.
 pub(crate) fn matches_end(filter: &str, address: Option<IpAddr>, pod: Option<&str>) -> bool {
-    let matches_name = |name: &str| {
-        let short = name.split_once('/').map_or(name, |(_, short)| short);
-        name.starts_with(filter) || short.starts_with(filter)
-    };
-    pod.is_some_and(matches_name) || address.is_some_and(|ip| filter.parse() == Ok(ip))
+    pod.is_some_and(|name| matches_name_prefix(name, filter))
+        || address.is_some_and(|ip| filter.parse() == Ok(ip))
 }
 
-/// Returns true if one end of a named flow matches `filter`.
+/// Returns true if one end or the Service of a named flow matches `filter`.
 pub(crate) fn matches_flow(filter: &str, flow: &Flow) -> bool {
-    [&flow.from, &flow.to].into_iter().any(|FlowEndpoint { address, name, .. }| {
-        matches_end(filter, *address, name.as_deref().filter(|name| !name.starts_with("node ")))
-    })
+    [&flow.from, &flow.to].into_iter().chain(&flow.service).any(
+        |FlowEndpoint { address, name, .. }| {
+            matches_end(filter, *address, name.as_deref().filter(|name| !name.starts_with("node ")))
+        },
+    )
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ impl LocalFlows {
     pub(crate) async fn list(&self, selection: &Selection) -> Flows {
         let limit = selection.limit.min(MAX_FLOWS);
         let pods = local_pods(&self.ipam);
-        let is_selected = |ends: [Option<IpAddr>; 2]| {
+        let is_selected = |ends: [Option<IpAddr>; 3]| {
             let name = |address: Option<IpAddr>| Some(pods.get(&address?)?.name.as_str());
             let matches = |filter| ends.into_iter().any(|end| matches_end(filter, end, name(end)));
             selection.pod.as_deref().is_none_or(matches)
@@ -69,7 +69,7 @@ impl LocalFlows {
                     );
                 }
             }
-            flows.retain(|flow| is_selected([flow.from.address, flow.to.address]));
+            flows.retain(|flow| is_selected([flow.from.address, flow.to.address, None]));
             let now_ms = machine::now_ms();
             for Flow { refused, latest_ms, .. } in &mut flows {
                 *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
@@ -80,10 +80,9 @@ impl LocalFlows {
             match reader.table(self.pod_network(), self.dataplane.flows()).await {
                 Ok(table) => {
                     let server = |server: Option<(IpAddr, u16)>| server.map(|(address, _)| address);
-                    flows
-                        .extend(table.select(limit + 1, |key| {
-                            is_selected([key.client, server(key.server)])
-                        }));
+                    flows.extend(table.select(limit + 1, |key| {
+                        is_selected([key.client, server(key.server), server(key.service)])
+                    }));
                     notes.extend(uncounted_note(&table));
                 }
                 Err(why) => notes.push(why),

@@ -52,7 +52,7 @@ impl PodNetwork {
 pub(super) struct Key {
     pub(super) client: Option<IpAddr>,
     pub(super) server: Option<Socket>,
-    service: Option<Socket>,
+    pub(super) service: Option<Socket>,
     protocol: u8,
 }
 

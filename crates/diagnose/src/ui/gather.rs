@@ -64,11 +64,14 @@ pub(crate) async fn gather(
     all.flows = merge(all.flows);
     if let Some(filter) = &selection.pod {
         names::resolve_end_names(ui, &mut all).await;
+        names::resolve_service_names(ui, &mut all).await;
         all.flows.retain(|flow| matches_flow(filter, flow));
     }
     all.truncated |= local::truncate(&mut all.flows, selection.limit);
     names::resolve_end_names(ui, &mut all).await;
-    names::resolve_service_names(ui, &mut all).await;
+    if selection.pod.is_none() {
+        names::resolve_service_names(ui, &mut all).await;
+    }
     Ok(all)
 }
 
@@ -99,7 +102,7 @@ async fn query_node(
     found.flows.extend(unfiltered.flows.into_iter().filter(|flow| !listed.contains(&key(flow))));
     if *scope != Scope::Cluster && filter.parse::<IpAddr>().is_err() {
         found.notes.push(format!(
-            "pods of other nodes were only searched in the first {limit} flows: \
+            "Services and pods of other nodes were only searched in the first {limit} flows: \
              filter by address to search all"
         ));
     }

@@ -55,6 +55,19 @@ impl Rule {
         })
     }
 
+    /// Matches like iptables' `-m conntrack --ctstate`. `states` has `XT_CONNTRACK_STATE_*` bits.
+    pub fn xt_ctstate(self, states: u16) -> Self {
+        // The fields `match_flags` and `state_mask` of `struct xt_conntrack_mtinfo3`.
+        let mut info = [0; 168];
+        info[146..148].copy_from_slice(&XT_CONNTRACK_STATE.to_ne_bytes());
+        info[150..152].copy_from_slice(&states.to_ne_bytes());
+        self.expr("match", |w| {
+            w.attr_str(1, "conntrack");
+            w.attr_be32(2, 3);
+            w.attr(3, &info);
+        })
+    }
+
     /// Matches if the connection's mark is zero.
     pub fn unmarked_connection(self) -> Self {
         self.load_ct(NFT_CT_MARK).equals(REG, &[0; 4])

@@ -52,6 +52,14 @@ impl Rule {
         })
     }
 
+    /// Sets a field of the packet's metadata to the value in [`REG`].
+    pub(super) fn store_meta(self, key: u32) -> Self {
+        self.expr("meta", |w| {
+            w.attr_be32(2, key);
+            w.attr_be32(3, REG);
+        })
+    }
+
     pub(super) fn payload(self, base: u32, offset: u32, len: u32, reg: u32) -> Self {
         self.expr("payload", |w| {
             w.attr_be32(1, reg);
@@ -98,7 +106,12 @@ impl Rule {
         })
     }
 
-    pub(super) fn mask(self, reg: u32, mask: &[u8]) -> Self {
+    /// Sets these bits in `reg`.
+    pub fn set_bits(self, reg: u32, bits: &[u8]) -> Self {
+        self.bitwise(reg, &bits.iter().map(|byte| !byte).collect::<Vec<_>>(), bits)
+    }
+
+    pub fn mask(self, reg: u32, mask: &[u8]) -> Self {
         self.bitwise(reg, mask, &vec![0; mask.len()])
     }
 
@@ -369,6 +382,14 @@ impl Rule {
         })
     }
 
+    pub fn jump(self, chain: &str) -> Self {
+        self.verdict(NFT_JUMP, Some(chain))
+    }
+
+    pub fn goto(self, chain: &str) -> Self {
+        self.verdict(NFT_GOTO, Some(chain))
+    }
+
     /// Drops a TCP packet and replies with a reset.
     pub fn reject_with_reset(self) -> Self {
         self.l4proto(IPPROTO_TCP).expr("reject", |w| w.attr_be32(1, NFT_REJECT_TCP_RST))
@@ -413,24 +434,18 @@ impl Rule {
 
     /// Matches if the packet's tc priority (`skb->priority`) is zero.
     pub fn default_priority(self) -> Self {
-        self.meta(NFT_META_PRIORITY, REG).equals(REG, &[0; 4])
+        self.has_priority(0)
     }
 
     /// Sets the packet's tc priority.
     pub fn set_priority(self, priority: u32) -> Self {
-        self.load_immediate(REG, &priority.to_ne_bytes()).expr("meta", |w| {
-            w.attr_be32(2, NFT_META_PRIORITY);
-            w.attr_be32(3, REG);
-        })
+        self.load_immediate(REG, &priority.to_ne_bytes()).store_meta(NFT_META_PRIORITY)
     }
 
     /// Sets the packet type to `PACKET_HOST`, so that the frame is accepted whatever its
     /// destination MAC.
     pub fn set_pkttype_host(self) -> Self {
-        self.load_immediate(REG, &[PACKET_HOST]).expr("meta", |w| {
-            w.attr_be32(2, NFT_META_PKTTYPE);
-            w.attr_be32(3, REG);
-        })
+        self.load_immediate(REG, &[PACKET_HOST]).store_meta(NFT_META_PKTTYPE)
     }
 
     /// Matches any TCP packet except the initial SYN of a connection.

@@ -1,5 +1,6 @@
 //! nftables over netlink: transactions, rule expressions, and value types for the parts of a table.
 
+mod balance;
 pub mod batch;
 mod ct;
 pub mod expr;

@@ -22,10 +22,7 @@ impl Rule {
 
     /// Overwrites the packet's mark.
     pub fn set_mark(self, mark: u32) -> Self {
-        self.load_immediate(REG, &mark.to_ne_bytes()).expr("meta", |w| {
-            w.attr_be32(2, NFT_META_MARK);
-            w.attr_be32(3, REG);
-        })
+        self.load_immediate(REG, &mark.to_ne_bytes()).store_meta(NFT_META_MARK)
     }
 
     /// Matches if the packet's tc priority differs from `priority`.

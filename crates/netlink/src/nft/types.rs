@@ -48,3 +48,7 @@ pub const IPV6: u32 = 8;
 pub const PROTO: u32 = 12;
 /// The `nft` data type `inet_service`, a port.
 pub const PORT: u32 = 13;
+/// The `nft` data type `mark`, a 32-bit number in host byte order.
+pub const MARK: u32 = 19;
+/// The `nft` data type `classid`, a tc priority.
+pub const CLASSID: u32 = 23;

@@ -17,7 +17,7 @@ off
 {{/* The value for the named variable when YAML has parsed `on`, `yes` or `true` as a boolean. Fails
      if the agent would reject it, so that the rollout does not start. */}}
 {{- define "weft.true" -}}
-{{- $choices := dict "ENCRYPTION" "prefer or require" "STATUS_UI" "nodes or all" "METRICS_ADDR" "ADDRESS:PORT" "STATUS_ADDR" "ADDRESS:PORT" -}}
+{{- $choices := dict "ENCRYPTION" "prefer or require" "STATUS_UI" "nodes or all" "METRICS_ADDR" "ADDRESS:PORT" "STATUS_ADDR" "ADDRESS:PORT" "SERVICE_HEALTH_ADDR" "ADDRESS:PORT" -}}
 {{- if hasKey $choices . }}{{ fail (printf "env.%s cannot be on or true: set it to %s" . (get $choices .)) }}{{ end -}}
 {{- ternary "on" "true" (eq . "TAKEOVER") -}}
 {{- end -}}

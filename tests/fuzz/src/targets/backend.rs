@@ -100,6 +100,7 @@ impl StatusBackend for CountingBackend {
             overlay: OverlayStatus::default(),
             encryption: None,
             policy: None,
+            services: None,
             kubernetes: None,
         }
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
+use weft_dataplane::foreign::accept_rules::Accepted;
 use weft_dataplane::foreign::policy_routing::rule::Rule;
 use weft_dataplane::foreign::{forward_chains, iptables_legacy};
 use weft_dataplane::{events, observe};
@@ -63,7 +64,7 @@ pub(super) fn nftables(bytes: &[u8]) {
     }
     if let Some((_, chain)) = forward_chains::parse_base_chain(bytes) {
         let chains = [chain];
-        let _ = forward_chains::plan_edits(&chains, &ranges, true);
+        let _ = forward_chains::plan_edits(&chains, &ranges, Accepted::PodsAndServices);
         let _ = forward_chains::conditions(forward_chains::blockers(&chains, &ranges));
     }
     for kind in 0..16 {

@@ -86,7 +86,7 @@ fn run_agent(node: &Node, line: &str) -> Result<CommandOutput> {
 }
 
 /// Repeats `agent LINE` until it exits with `code` and its output contains all of `parts`.
-fn wait_for_output(node: &Node, line: &str, code: i32, parts: &[&str]) -> Result {
+pub(crate) fn wait_for_output(node: &Node, line: &str, code: i32, parts: &[&str]) -> Result {
     weft_tests::wait_until(
         &format!("`agent {line}` to print {parts:?}"),
         weft_tests::WAIT_TIMEOUT,

@@ -15,6 +15,7 @@ mod membership;
 mod misconfiguration;
 mod queries;
 mod reachability;
+mod service_proxy;
 mod stopped;
 mod takeover;
 mod tools;

@@ -247,12 +247,12 @@ impl Test {
 
     /// Checks the API server's service, DNS, and the `--to` targets.
     fn check_servers(&self) -> Vec<Check> {
-        const KUBE_PROXY_HINT: &str =
-            "check kube-proxy on these nodes: `kubectl -n kube-system get pod -o wide`";
+        const KUBE_PROXY_HINT: &str = "check kube-proxy on these nodes: `kubectl -n kube-system get pod -o wide`; with \
+             SERVICE_PROXY=on, run `agent services default/kubernetes` there";
         const DNS_HINT: &str = "`kubectl -n kube-system get pod -l k8s-app=kube-dns -o wide` shows the DNS servers; \
              use --name to query a different name";
         const EXTERNAL_HINT: &str = "try connecting from the host of an affected node: if that works, check masquerading \
-             and firewalls on that node; for a service, check kube-proxy and the service's \
+             and firewalls on that node; for a service, check its proxy and the service's \
              endpoints";
         let skipped = |check, why: &str| Check::new(check, CheckResult::Skipped, why.to_owned());
         let mut checks = vec![match self.service() {

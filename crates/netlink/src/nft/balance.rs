@@ -1,0 +1,78 @@
+//! Expressions for load balancing: random numbers, maps that rules update, and bits in a packet's
+//! tc priority and mark.
+
+use std::time::Duration;
+
+use super::expr::{REG, Rule};
+use crate::uapi::*;
+
+impl Rule {
+    /// Loads a random number below `modulus` into `reg`.
+    pub fn load_random(self, reg: u32, modulus: u32) -> Self {
+        self.expr("numgen", |w| {
+            w.attr_be32(1, reg);
+            w.attr_be32(2, modulus);
+            w.attr_be32(3, NFT_NG_RANDOM);
+        })
+    }
+
+    /// Adds the key and value that start at these registers to a map. An existing element keeps its
+    /// value, and its timeout starts again.
+    pub fn update_map(self, map: &str, key: u32, value: u32, timeout: Duration) -> Self {
+        self.expr("dynset", |w| {
+            w.attr_str(1, map);
+            w.attr_be32(3, NFT_DYNSET_OP_UPDATE);
+            w.attr_be32(4, key);
+            w.attr_be32(5, value);
+            w.attr(6, &(timeout.as_millis() as u64).to_be_bytes());
+        })
+    }
+
+    /// Loads these bits of the packet's tc priority into [`REG`].
+    pub fn load_priority_bits(self, bits: u32) -> Self {
+        self.meta(NFT_META_PRIORITY, REG).mask(REG, &bits.to_ne_bytes())
+    }
+
+    /// Matches if the packet's tc priority has any of these bits set.
+    pub fn has_priority_bits(self, bits: u32) -> Self {
+        self.load_priority_bits(bits).differs(REG, &[0; 4])
+    }
+
+    /// Matches if the packet has this tc priority.
+    pub fn has_priority(self, priority: u32) -> Self {
+        self.meta(NFT_META_PRIORITY, REG).equals(REG, &priority.to_ne_bytes())
+    }
+
+    /// Sets the packet's tc priority to the value in [`REG`].
+    pub fn store_priority(self) -> Self {
+        self.store_meta(NFT_META_PRIORITY)
+    }
+
+    /// Sets these bits in the packet's mark.
+    pub fn set_mark_bits(self, bits: u32) -> Self {
+        self.meta(NFT_META_MARK, REG).set_bits(REG, &bits.to_ne_bytes()).store_meta(NFT_META_MARK)
+    }
+
+    /// Clears these bits in the packet's mark.
+    pub fn clear_mark_bits(self, bits: u32) -> Self {
+        self.meta(NFT_META_MARK, REG).mask(REG, &(!bits).to_ne_bytes()).store_meta(NFT_META_MARK)
+    }
+
+    /// Matches if the route to the destination leads back out of the input interface.
+    pub fn routed_to_input_interface(self) -> Self {
+        self.expr("fib", |w| {
+            w.attr_be32(1, REG);
+            w.attr_be32(2, NFT_FIB_RESULT_OIF);
+            w.attr_be32(3, NFTA_FIB_F_DADDR | NFTA_FIB_F_IIF);
+        })
+        .differs(REG, &[0; 4])
+    }
+
+    /// Drops the packet and replies with ICMP "port unreachable".
+    pub fn reject_port_unreachable(self) -> Self {
+        self.expr("reject", |w| {
+            w.attr_be32(1, NFT_REJECT_ICMPX_UNREACH);
+            w.attr_u8(2, NFT_REJECT_ICMPX_PORT_UNREACH);
+        })
+    }
+}

@@ -1,0 +1,111 @@
+//! Stores the compiled Services on disk, so that a node can boot while the API server is down.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use weft_host::rate_limit::write_cooldown;
+use weft_host::{files, lock, machine};
+
+use crate::model::{CompiledService, NodeSettings};
+use crate::nft::sets::Delta;
+use crate::table::Table;
+
+/// The name of the file in `STATE_DIR`.
+pub(crate) const FILE: &str = "services.json";
+const FORMAT_VERSION: u32 = 1;
+/// The shortest and longest time between two writes. In between, it grows with the file's size.
+const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_WRITE_INTERVAL: Duration = Duration::from_secs(300);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+#[derive(Serialize, Deserialize)]
+struct Contents<Service> {
+    version: u32,
+    settings: NodeSettings,
+    services: Vec<Service>,
+}
+
+/// Returns the stored table, or `None` if the file is missing, damaged or in another format.
+pub(crate) fn load(state_dir: &Path) -> Option<Table> {
+    let consequence = "Services are loaded from the API server instead";
+    let contents: Contents<CompiledService> =
+        files::read_json_or_none(&state_dir.join(FILE), consequence)?;
+    let contents = Some(contents).filter(|it| it.version == FORMAT_VERSION)?;
+    let mut table = Table::default();
+    table.settings = contents.settings;
+    for service in contents.services {
+        table.update(&service.name.clone(), Some(Arc::new(service)), &mut Delta::default());
+    }
+    Some(table)
+}
+
+/// Writes the table whenever its revision has changed.
+pub(crate) struct CacheWriter {
+    path: PathBuf,
+    table: Arc<Mutex<Table>>,
+    revision: watch::Receiver<u64>,
+    /// The revision on disk, or `None` after [`Self::close`]. It is locked during a write.
+    write_lock: Mutex<Option<u64>>,
+}
+
+impl CacheWriter {
+    pub(crate) fn new(
+        state_dir: &Path,
+        table: Arc<Mutex<Table>>,
+        revision: watch::Receiver<u64>,
+    ) -> Self {
+        Self { path: state_dir.join(FILE), table, revision, write_lock: Mutex::new(Some(0)) }
+    }
+
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut revision = self.revision.clone();
+        while revision.changed().await.is_ok() {
+            let writer = self.clone();
+            let pause = match machine::blocking(move || writer.flush()).await {
+                Ok(Some(bytes)) => {
+                    write_cooldown(bytes).clamp(MIN_WRITE_INTERVAL, MAX_WRITE_INTERVAL)
+                }
+                _ => {
+                    revision.mark_changed();
+                    WRITE_RETRY_DELAY
+                }
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Writes any pending change. Returns the number of bytes written, or logs the error.
+    pub(crate) fn flush(&self) -> Option<usize> {
+        let mut written = lock(&self.write_lock);
+        let revision = *self.revision.borrow();
+        if written.is_none_or(|written| written == revision) {
+            return Some(0);
+        }
+        let log = |error: &io::Error| {
+            tracing::warn!(
+                "cannot write {}, which is needed to boot without the API server: {error}",
+                self.path.display()
+            );
+        };
+        self.write().inspect_err(log).inspect(|_| *written = Some(revision)).ok()
+    }
+
+    fn write(&self) -> io::Result<usize> {
+        let table = lock(&self.table);
+        let (settings, services) =
+            (table.settings.clone(), Vec::from_iter(table.services().cloned()));
+        drop(table);
+        let services: Vec<&CompiledService> = services.iter().map(Arc::as_ref).collect();
+        files::replace_json(&self.path, &Contents { version: FORMAT_VERSION, settings, services })?;
+        Ok(std::fs::metadata(&self.path)?.len() as usize)
+    }
+
+    /// Waits for a write in progress, and prevents further ones.
+    pub(crate) fn close(&self) {
+        *lock(&self.write_lock) = None;
+    }
+}

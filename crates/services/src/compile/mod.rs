@@ -1,0 +1,195 @@
+//! A pure function from one Service and its EndpointSlices to what this node must do for it.
+
+mod endpoints;
+mod values;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use weft_netlink::uapi::IPPROTO_UDP;
+use weft_proto::Family;
+use weft_proto::api::services::FrontendKind;
+
+use self::endpoints::Candidates;
+pub(crate) use self::endpoints::{LocalNode, Slice};
+use self::values::{parse_cidr, parse_ip, parse_port};
+use crate::model::{CompiledService, Frontend, PROTOCOLS, ServicePort, TrafficPolicy};
+use crate::nft::sets::MAX_POOL_SIZE;
+use crate::objects::{Port, Service, ServiceSpec};
+
+/// Maximum number of frontends, endpoints and source ranges of one Service, summed over its ports.
+const MAX_SERVICE_ELEMENTS: usize = 65_536;
+/// Maximum number of problems that are reported for one Service.
+const MAX_SERVICE_PROBLEMS: usize = 4;
+const DEFAULT_AFFINITY_TIMEOUT_S: i64 = 10_800;
+const MAX_AFFINITY_TIMEOUT_S: i64 = 86_400;
+
+/// Compiles a Service. Returns `None` if it has no cluster IP or belongs to another proxy.
+pub(crate) fn compile(
+    service: &Service,
+    slices: &[&Slice],
+    node: &LocalNode,
+) -> Option<CompiledService> {
+    let Service { metadata, spec, .. } = service;
+    let is_headless = matches!(spec.cluster_ip.as_str(), "" | "None");
+    if is_headless || spec.r#type == "ExternalName" || metadata.labels.proxy_name.is_some() {
+        return None;
+    }
+    let policy = |text| if text == "Local" { TrafficPolicy::Local } else { TrafficPolicy::Cluster };
+    let mut compiled = CompiledService {
+        name: metadata.qualified_name(),
+        uid: metadata.uid.clone(),
+        created: metadata.creation_timestamp.clone().unwrap_or_default(),
+        internal_policy: policy(&spec.internal_traffic_policy),
+        external_policy: policy(&spec.external_traffic_policy),
+        affinity_timeout_s: affinity_timeout(spec),
+        health_check_port: parse_port(spec.health_check_node_port),
+        ..CompiledService::default()
+    };
+    add_ports(&mut compiled, service, slices, node);
+    compiled.ports.shrink_to_fit();
+    compiled.problems.extend(slices.iter().flat_map(|slice| &slice.problems).cloned());
+    compiled.problems.sort_unstable();
+    compiled.problems.dedup();
+    compiled.problems.truncate(MAX_SERVICE_PROBLEMS);
+    Some(compiled)
+}
+
+fn affinity_timeout(spec: &ServiceSpec) -> Option<u32> {
+    let seconds = spec.session_affinity_config.client_ip.timeout_seconds;
+    let seconds = seconds.unwrap_or(DEFAULT_AFFINITY_TIMEOUT_S).clamp(1, MAX_AFFINITY_TIMEOUT_S);
+    u32::try_from(seconds).ok().filter(|_| spec.session_affinity == "ClientIP")
+}
+
+fn add_ports(
+    compiled: &mut CompiledService,
+    service: &Service,
+    slices: &[&Slice],
+    node: &LocalNode,
+) {
+    let CompiledService { ports, problems, local_ready, .. } = compiled;
+    let (mut elements, mut seen) = (0, BTreeSet::new());
+    for family in Family::ALL {
+        let Some(addresses) = Addresses::parse(service, family, node, problems) else { continue };
+        let mut local_ips = BTreeSet::new();
+        for port in &service.spec.ports {
+            let candidates = Candidates::collect(slices, port, family);
+            let built = addresses.build_port(port, &candidates, node);
+            let Some(mut built) = built.filter(|built| seen.insert(built.cluster_ip)) else {
+                problems.push(format!("spec.ports: port `{:.64}` is invalid", port.name));
+                continue;
+            };
+            for endpoints in [&mut built.cluster, &mut built.local] {
+                if endpoints.len() > MAX_POOL_SIZE {
+                    endpoints.truncate(MAX_POOL_SIZE);
+                    problems.push(format!("only the first {MAX_POOL_SIZE} endpoints are used"));
+                }
+            }
+            let ranges = built.source_ranges.as_ref().map_or(0, Vec::len);
+            let endpoints = built.cluster.len().max(built.local.len()).max(built.serving.len());
+            elements += 1 + built.external.len() + built.external.len().max(1) * ranges + endpoints;
+            if elements > MAX_SERVICE_ELEMENTS {
+                problems.push(format!(
+                    "it has more than {MAX_SERVICE_ELEMENTS} frontends, endpoints and source \
+                     ranges, so {} and later ports are not served",
+                    built.cluster_ip.address()
+                ));
+                return;
+            }
+            local_ips.extend(candidates.local_ready().iter().map(SocketAddr::ip));
+            // A dual-stack pod is an endpoint in both families, but counts once.
+            *local_ready = local_ips.len().max(*local_ready);
+            ports.push(built);
+        }
+    }
+}
+
+/// The addresses of a Service in one family.
+struct Addresses {
+    cluster_ip: IpAddr,
+    external: Vec<(FrontendKind, IpAddr)>,
+    source_ranges: Option<Vec<IpNet>>,
+}
+
+impl Addresses {
+    /// Returns `None` if the Service has no cluster IP in `family`.
+    fn parse(
+        service: &Service,
+        family: Family,
+        node: &LocalNode,
+        problems: &mut Vec<String>,
+    ) -> Option<Self> {
+        let Service { spec, status, .. } = service;
+        let mut parse = |field, text: &str| {
+            parse_ip(field, text, problems).filter(|ip| Family::of(*ip) == family)
+        };
+        let mut cluster_ips = spec.cluster_ips.iter().chain([&spec.cluster_ip]);
+        let cluster_ip = cluster_ips.find_map(|text| parse("spec.clusterIPs", text))?;
+        let ingress = status.load_balancer.ingress.iter();
+        let balancers: Vec<IpAddr> = ingress
+            .filter(|it| !it.ip.is_empty() && it.ip_mode != "Proxy")
+            .filter_map(|it| parse("status.loadBalancer.ingress", &it.ip))
+            .collect();
+        let external_ips =
+            spec.external_ips.iter().filter_map(|text| parse("spec.externalIPs", text));
+        // An address in both lists counts as a load balancer IP, so the source ranges apply to it.
+        let mut seen = BTreeSet::from([cluster_ip]);
+        let external = (balancers.iter().map(|ip| (FrontendKind::LoadBalancer, *ip)))
+            .chain(external_ips.map(|ip| (FrontendKind::ExternalIp, ip)))
+            .filter(|(_, ip)| seen.insert(*ip))
+            .collect();
+        let source_ranges = parse_source_ranges(spec, family, problems).map(|mut ranges| {
+            // A node that has the load balancer IP on an interface uses it as its source address.
+            if node.addresses.iter().any(|ip| ranges.iter().any(|range| range.contains(ip))) {
+                ranges.extend(balancers.iter().copied().map(IpNet::from));
+            }
+            ranges.sort_unstable();
+            ranges.dedup();
+            ranges
+        });
+        let source_ranges = source_ranges.filter(|_| !balancers.is_empty());
+        Some(Self { cluster_ip, external, source_ranges })
+    }
+
+    /// Returns `None` if the port's number or protocol is invalid.
+    fn build_port(
+        &self,
+        port: &Port,
+        candidates: &Candidates<'_>,
+        node: &LocalNode,
+    ) -> Option<ServicePort> {
+        let (_, protocol) = PROTOCOLS.into_iter().find(|(name, _)| *name == port.protocol())?;
+        let cluster_ip = Frontend { ip: self.cluster_ip, protocol, port: parse_port(port.port?)? };
+        let node_port = parse_port(port.node_port).map(|port| {
+            let ip = Family::of(self.cluster_ip).unspecified();
+            (FrontendKind::NodePort, Frontend { ip, protocol, port })
+        });
+        let external =
+            self.external.iter().map(|&(kind, ip)| (kind, Frontend { ip, ..cluster_ip }));
+        Some(ServicePort {
+            cluster_ip,
+            external: node_port.into_iter().chain(external).collect(),
+            source_ranges: self.source_ranges.clone(),
+            cluster: candidates.cluster(node),
+            local: candidates.local(),
+            serving: if protocol == IPPROTO_UDP { candidates.serving() } else { Vec::new() },
+        })
+    }
+}
+
+/// Returns the allowed clients in `family`, or `None` if all are allowed. An invalid range allows
+/// no client, but still makes the Service restricted.
+fn parse_source_ranges(
+    spec: &ServiceSpec,
+    family: Family,
+    problems: &mut Vec<String>,
+) -> Option<Vec<IpNet>> {
+    let texts = &spec.load_balancer_source_ranges;
+    let parse = |text: &String| parse_cidr("spec.loadBalancerSourceRanges", text, problems);
+    let mut ranges: Vec<IpNet> = texts.iter().filter_map(parse).collect();
+    let all_valid = ranges.len() == texts.len();
+    ranges.retain(|range| Family::of_net(range) == family);
+    let is_open = all_valid && ranges.is_empty() || ranges.iter().any(|it| it.prefix_len() == 0);
+    (!is_open).then_some(ranges)
+}

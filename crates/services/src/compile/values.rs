@@ -1,0 +1,28 @@
+//! Validates the addresses and numbers in API objects.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+pub(super) fn parse_port(number: i64) -> Option<u16> {
+    u16::try_from(number).ok().filter(|port| *port > 0)
+}
+
+/// Parses a unicast address outside the loopback range, or else adds to `problems`.
+pub(super) fn parse_ip(field: &str, text: &str, problems: &mut Vec<String>) -> Option<IpAddr> {
+    let ip = text.parse().ok().map(|ip: IpAddr| ip.to_canonical());
+    let ip = ip.filter(|ip| !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast());
+    if ip.is_none() {
+        problems.push(format!("{field}: `{text:.64}` is not a usable IP address"));
+    }
+    ip
+}
+
+/// Parses a CIDR, which may have host bits and surrounding spaces, or else adds to `problems`.
+pub(super) fn parse_cidr(field: &str, text: &str, problems: &mut Vec<String>) -> Option<IpNet> {
+    let cidr = text.trim().parse().ok().map(|cidr: IpNet| cidr.trunc());
+    if cidr.is_none() {
+        problems.push(format!("{field}: `{text:.64}` is not a CIDR"));
+    }
+    cidr
+}

@@ -1,0 +1,338 @@
+//! The thread that turns API updates into nftables transactions, and repairs the table.
+
+use std::os::unix::net::UnixDatagram;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use tokio::io::Interest;
+use tokio::sync::{Notify, mpsc, watch};
+use weft_config::Config;
+use weft_host::lock;
+use weft_host::machine::now_ms;
+use weft_kube::proxy::NodePortSettings;
+use weft_kube::watch::Update;
+use weft_netlink::events::{Events, Source};
+use weft_netlink::nft::batch::is_for_table;
+use weft_netlink::socket::NetlinkError;
+use weft_netlink::thread::debounce_delay;
+
+use crate::compile::LocalNode;
+use crate::nft::TABLE;
+use crate::nft::sets::Delta;
+use crate::nft::writer::{TRANSACTION_ELEMENTS, TableWriter};
+use crate::objects::{EndpointSlice, Node, Service, ServiceCidr};
+use crate::report::Report;
+use crate::settings::node_settings;
+use crate::stale::{Cleaner, CleanupRequest};
+use crate::store::Store;
+use crate::table::Table;
+use crate::{cache, sysctls};
+
+/// Delay before a rebuild that the kernel has rejected is tried again.
+const REBUILD_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Repairs that follow each other within this time are delayed with exponential backoff.
+const REPAIR_STREAK_WINDOW: Duration = Duration::from_secs(5);
+
+/// A message to the engine.
+pub(crate) enum Input {
+    Services(Update<Service>),
+    Slices(Update<EndpointSlice>),
+    Node(Update<Node>),
+    ServiceCidrs(Update<ServiceCidr>),
+    /// Where the running kube-proxy opens NodePorts.
+    KubeProxy(NodePortSettings),
+}
+
+/// The state that the engine shares with the other tasks of the proxy.
+#[derive(Clone, Default)]
+pub(crate) struct Published {
+    pub table: Arc<Mutex<Table>>,
+    pub report: Arc<Mutex<Report>>,
+    /// Counts the changes of the table. It stays zero until the API server has listed everything.
+    pub revision: watch::Sender<u64>,
+    /// Makes the health servers free their NodePorts for kube-proxy.
+    pub release_health_check_ports: Arc<Notify>,
+}
+
+/// How the kernel's table relates to [`Table`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum KernelState {
+    /// The rules are those of the previous run, which may be newer than the cache file.
+    Adopted,
+    /// The rules are missing, damaged or outdated. The table is rebuilt at this time.
+    RebuildAt(Instant),
+    Current,
+}
+
+pub(crate) struct Engine {
+    config: Arc<Config>,
+    pod_cidrs: Vec<IpNet>,
+    published: Published,
+    store: Store,
+    kube_proxy_node_ports: Option<NodePortSettings>,
+    writer: TableWriter,
+    events: Events,
+    cleaner: Cleaner,
+    /// The cleanup that is due once the kernel has the current rules.
+    cleanup: CleanupRequest,
+    kernel: KernelState,
+    /// Whether the table has been filled, from the cache file or from the API server.
+    has_desired_state: bool,
+    /// The time of the last repair, and the number of repairs directly before it.
+    last_repair: Option<(Instant, u32)>,
+}
+
+impl Engine {
+    pub(crate) fn open(
+        config: Arc<Config>,
+        node: LocalNode,
+        pod_cidrs: Vec<IpNet>,
+        published: Published,
+    ) -> Result<Self, NetlinkError> {
+        let (events, mut writer) = (Events::open(Source::Nftables)?, TableWriter::open()?);
+        let is_installed = writer.is_installed()?;
+        lock(&published.report).has_rules = is_installed;
+        Ok(Self {
+            config,
+            pod_cidrs,
+            store: Store::new(node),
+            kube_proxy_node_ports: None,
+            writer,
+            events,
+            cleaner: Cleaner::spawn(published.table.clone())?,
+            published,
+            kernel: if is_installed {
+                KernelState::Adopted
+            } else {
+                KernelState::RebuildAt(Instant::now())
+            },
+            cleanup: CleanupRequest::default(),
+            has_desired_state: false,
+            last_repair: None,
+        })
+    }
+
+    /// Handles inputs until all senders are dropped. Blocks its thread during transactions.
+    pub(crate) async fn run(mut self, mut inputs: mpsc::Receiver<Input>) -> std::io::Result<()> {
+        // Tokio has no netlink socket type. This copy of the socket is only polled, never read.
+        let notifications = UnixDatagram::from(self.events.fd().try_clone_to_owned()?);
+        notifications.set_nonblocking(true)?;
+        let notifications = tokio::net::UnixDatagram::from_std(notifications)?;
+        self.load_cache();
+        loop {
+            let rebuild_at = match self.kernel {
+                KernelState::RebuildAt(at) if self.has_desired_state => Some(at),
+                _ => None,
+            };
+            if self.kernel == KernelState::Current {
+                self.cleaner.request(std::mem::take(&mut self.cleanup));
+            }
+            let timer = tokio::time::sleep_until(rebuild_at.unwrap_or_else(Instant::now).into());
+            tokio::select! {
+                () = timer, if rebuild_at.is_some() => self.rebuild(),
+                ready = notifications.readable() => {
+                    ready?;
+                    let _ = notifications.try_io::<()>(Interest::READABLE, || {
+                        self.check_notifications();
+                        Err(std::io::ErrorKind::WouldBlock.into())
+                    });
+                }
+                input = inputs.recv() => {
+                    let Some(first) = input else { return Ok(()) };
+                    let received = Instant::now();
+                    let queued = (0..inputs.len()).map_while(|_| inputs.try_recv().ok());
+                    [first].into_iter().chain(queued).for_each(|input| self.handle(input));
+                    self.sync(received);
+                }
+            }
+        }
+    }
+
+    fn load_cache(&mut self) {
+        if let Some(table) = cache::load(&self.config.state_dir) {
+            self.kube_proxy_node_ports.clone_from(&table.settings.kube_proxy_node_ports);
+            *lock(&self.published.table) = table;
+            self.has_desired_state = true;
+            // Wake the health servers without marking the table as synced.
+            self.published.revision.send_replace(0);
+        }
+    }
+
+    fn handle(&mut self, input: Input) {
+        let report = || lock(&self.published.report);
+        match input {
+            Input::Services(update) => {
+                report().record_watch("services", &update);
+                self.store.update_services(update);
+            }
+            Input::Slices(update) => {
+                report().record_watch("endpointslices", &update);
+                self.store.update_slices(update);
+            }
+            Input::Node(update) => {
+                report().record_watch("nodes", &update);
+                self.store.update_node(update);
+                report().is_node_draining = self.store.is_node_draining;
+            }
+            Input::ServiceCidrs(update) => self.store.update_cidrs(update),
+            Input::KubeProxy(settings) => self.kube_proxy_node_ports = Some(settings),
+        }
+    }
+
+    /// Brings the table up to date with the store, whose latest changes arrived at `received`.
+    fn sync(&mut self, received: Instant) {
+        if !self.store.is_complete() {
+            return;
+        }
+        let is_first = *self.published.revision.borrow() == 0;
+        let configured = &self.config.node_port_addresses;
+        let settings = node_settings(
+            configured,
+            self.kube_proxy_node_ports.clone(),
+            &self.pod_cidrs,
+            &self.store,
+        );
+        let mut table = lock(&self.published.table);
+        if is_first {
+            // Services from the cache file may have been deleted since.
+            self.store.changed.extend(table.services().map(|service| service.name.clone()));
+        }
+        let needs_rebuild = is_first || table.settings != settings;
+        table.settings = settings;
+        drop(table);
+        if needs_rebuild {
+            self.kernel = KernelState::RebuildAt(received);
+        }
+        if !self.apply_changes() && !needs_rebuild {
+            return;
+        }
+        self.has_desired_state = true;
+        if needs_rebuild {
+            self.rebuild();
+        }
+        self.published.revision.send_modify(|revision| *revision += 1);
+        let mut report = lock(&self.published.report);
+        report.is_synced = true;
+        if self.kernel == KernelState::Current {
+            report.latency.record(received.elapsed());
+            report.updated_ms = now_ms();
+        }
+    }
+
+    /// Compiles the changed Services, and writes them unless a rebuild is pending. Returns false if
+    /// none of the changes affects this node.
+    fn apply_changes(&mut self) -> bool {
+        let (mut delta, mut has_changed) = (Delta::default(), false);
+        while let Some(name) = self.store.changed.pop_first() {
+            let new = self.store.compile(&name).map(Arc::new);
+            let mut table = lock(&self.published.table);
+            if table.get(&name) != new.as_ref() {
+                table
+                    .get(&name)
+                    .into_iter()
+                    .chain(&new)
+                    .for_each(|it| self.cleanup.add_service(it));
+                table.update(&name, new, &mut delta);
+                has_changed = true;
+            }
+            drop(table);
+            if self.kernel != KernelState::Current {
+                delta = Delta::default();
+            } else if (delta.len() >= TRANSACTION_ELEMENTS || self.store.changed.is_empty())
+                && let Err(error) = self.commit(&mut delta)
+            {
+                tracing::warn!("cannot update the Service rules, so they are rebuilt: {error}");
+                self.schedule_repair();
+            }
+        }
+        has_changed
+    }
+
+    fn commit(&mut self, delta: &mut Delta) -> Result<(), NetlinkError> {
+        let result = self.writer.apply(std::mem::take(delta));
+        // Every element causes a notification, so the queue would overflow during a large change.
+        self.check_notifications();
+        result
+    }
+
+    /// Schedules a rebuild if another process may have changed the table.
+    fn check_notifications(&mut self) {
+        let own_ports = [self.writer.socket.port(), self.cleaner.port];
+        // `drain` also returns true if notifications were lost.
+        let mut saw_foreign_change = false;
+        let may_have_changed = self.events.drain(&own_ports, |_, payload| {
+            saw_foreign_change |= is_for_table(payload, TABLE);
+            saw_foreign_change
+        });
+        if !may_have_changed {
+            return;
+        }
+        if self.has_desired_state && self.kernel != KernelState::Adopted {
+            return self.schedule_repair();
+        }
+        // A rebuild could only use the cache file, which may be older than the rules, or missing.
+        let is_installed = self.writer.is_installed().unwrap_or(false);
+        if !self.has_desired_state {
+            lock(&self.published.report).has_rules = is_installed;
+        }
+        if saw_foreign_change || !is_installed {
+            self.schedule_repair();
+        }
+    }
+
+    fn schedule_repair(&mut self) {
+        if matches!(self.kernel, KernelState::RebuildAt(_)) {
+            return;
+        }
+        let recent = self.last_repair.filter(|(at, _)| at.elapsed() < REPAIR_STREAK_WINDOW);
+        let streak = recent.map_or(0, |(_, streak)| streak.saturating_add(1));
+        if streak == 0 {
+            tracing::info!("another program may have changed the Service rules; rebuilding them");
+        }
+        self.last_repair = Some((Instant::now(), streak));
+        self.kernel = KernelState::RebuildAt(Instant::now() + debounce_delay(streak));
+        lock(&self.published.report).record_repair(streak);
+    }
+
+    fn rebuild(&mut self) {
+        self.check_notifications();
+        // Set this first, so that a concurrent change can schedule another repair.
+        self.kernel = KernelState::Current;
+        let result = self.write_table();
+        match result {
+            Ok(()) => self.cleanup.merge(CleanupRequest::everything()),
+            // A concurrent change caused the error, and has already scheduled the next rebuild.
+            Err(_) if self.kernel != KernelState::Current => {}
+            Err(_) => self.kernel = KernelState::RebuildAt(Instant::now() + REBUILD_RETRY_DELAY),
+        }
+        lock(&self.published.report).record_rebuild(result);
+    }
+
+    fn write_table(&mut self) -> Result<(), NetlinkError> {
+        let table = lock(&self.published.table);
+        let (settings, services) =
+            (table.settings.clone(), Vec::from_iter(table.services().cloned()));
+        drop(table);
+        self.writer.begin_rebuild()?;
+        let mut delta = Delta::default();
+        for service in services {
+            lock(&self.published.table).add_elements(&service.name, &mut delta);
+            if delta.len() >= TRANSACTION_ELEMENTS {
+                self.commit(&mut delta)?;
+            }
+        }
+        self.commit(&mut delta)?;
+        // `route_localnet` is safe only while the rules guard the loopback addresses.
+        if !settings.localhost_node_ports {
+            sysctls::restore_route_localnet(&self.config.run_dir)?;
+        }
+        self.writer.finish_rebuild(&settings)?;
+        if settings.localhost_node_ports {
+            sysctls::enable_route_localnet(&self.config.run_dir)?;
+        }
+        // The conntrack sysctls exist only after a rule has loaded the module.
+        sysctls::tune_conntrack();
+        Ok(())
+    }
+}

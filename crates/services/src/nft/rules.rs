@@ -1,0 +1,296 @@
+//! The chains and rules. Their number does not depend on the number of Services.
+//!
+//! ```text
+//! prerouting ─► inbound ─► from-pod, from-outside ─┬─► dispatch ─► choose4-SIZE ─► DNAT
+//! output ────────────────► from-node ──────────────┘
+//! after DNAT:    translated ─► record-affinity4-TIMEOUT
+//! without DNAT:  unserved
+//! ```
+//!
+//! Frontends map to numbers and not to chains, because the kernel validates every element of a
+//! verdict map whenever one is added.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use weft_netlink::nft::expr::{REG, Rule, octets};
+use weft_netlink::nft::nat::PortSelection;
+use weft_netlink::nft::types::Hook;
+use weft_netlink::uapi::*;
+use weft_proto::Family;
+use weft_proto::names::{KUBE_MARK_MASQ, POD_GROUP};
+
+use super::sets::{
+    DROP_TARGET, POOL_SIZE_MASK, REJECT_TARGET, Scope, Set, SharedRule, TARGET_FLAG,
+};
+use crate::model::NodeSettings;
+
+/// Chain priority before that of kube-proxy's DNAT. The first NAT decision wins.
+const PRIORITY_BEFORE_KUBE_PROXY: i32 = NF_IP_PRI_NAT_DST - 10;
+/// Priority of a NAT chain that sees only packets that no other software has translated.
+const PRIORITY_LAST_DNAT: i32 = 0;
+/// Priority of a filter chain that runs directly after all DNAT chains, whatever their priorities.
+const PRIORITY_AFTER_DNAT: i32 = NF_IP_PRI_NAT_DST + 1;
+/// The base chain whose rules show that the table is in effect.
+pub(crate) const ENTRY_CHAIN: &str = "prerouting";
+const SOURCE_RANGES_CHAIN: &str = "source-ranges";
+const IPV4_LOOPBACK_CIDR: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
+
+pub(crate) struct ChainSpec {
+    pub name: String,
+    pub hook: Option<Hook>,
+    pub rules: Vec<Rule>,
+}
+
+impl ChainSpec {
+    fn new(name: &str, rules: impl IntoIterator<Item = Rule>) -> Self {
+        Self { name: name.to_owned(), hook: None, rules: rules.into_iter().collect() }
+    }
+
+    fn with_hook(self, kind: &str, hook: u32, priority: i32) -> Self {
+        Self { hook: Some(Hook { kind: kind.to_owned(), hook, priority }), ..self }
+    }
+}
+
+/// Builds the rules that refer to one generation of the sets.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RuleBuilder {
+    pub generation: u32,
+}
+
+impl RuleBuilder {
+    /// Returns all chains except those of shared rules.
+    pub(crate) fn chains(self, settings: &NodeSettings) -> Vec<ChainSpec> {
+        let from_pod = || Rule::default().iif_group(POD_GROUP);
+        let mut chains = vec![
+            ChainSpec::new(
+                "inbound",
+                [from_pod().goto("from-pod"), Rule::default().goto("from-outside")],
+            ),
+            ChainSpec::new(SOURCE_RANGES_CHAIN, [discard(Rule::default())]),
+            ChainSpec::new(
+                "refuse",
+                [Rule::default().reject_with_reset(), Rule::default().reject_port_unreachable()],
+            ),
+            self.dispatch_chain(),
+            self.translated_chain(),
+            self.unserved_chain(),
+        ];
+        let (internal, external, local) = (Scope::Internal, Scope::External, Scope::Local);
+        // The maps that each kind of client looks up, and whether a match is masqueraded.
+        for (client, maps) in [
+            ("from-pod", &[(internal, false), (external, true)][..]),
+            ("from-node", &[(internal, true), (external, true)]),
+            ("from-outside", &[(local, false), (external, true), (internal, true)]),
+        ] {
+            chains.extend(self.client_chains(client, maps, settings));
+        }
+        chains.extend(self.nat_chains(ENTRY_CHAIN, NF_INET_PRE_ROUTING, "inbound", settings));
+        chains.extend(self.nat_chains("output", NF_INET_LOCAL_OUT, "from-node", settings));
+
+        let translated = |rule: Rule| rule.has_priority_bits(TARGET_FLAG).was_dnat().ct_new();
+        // A pod that reaches itself needs SNAT, or its reply would not pass through the node.
+        let hairpin = from_pod().routed_to_input_interface().set_mark_bits(KUBE_MARK_MASQ);
+        chains.push(ChainSpec::new("hairpin", [hairpin, Rule::default().goto("translated")]));
+        for (name, hook, next) in [
+            ("prerouting-translated", NF_INET_PRE_ROUTING, "hairpin"),
+            ("output-translated", NF_INET_LOCAL_OUT, "translated"),
+        ] {
+            let chain = ChainSpec::new(name, [translated(Rule::default()).goto(next)]);
+            chains.push(chain.with_hook("filter", hook, PRIORITY_AFTER_DNAT));
+        }
+
+        // The mark is cleared, because a tunnel's outer packet would inherit it.
+        let marked = Rule::default().has_mark_bits(KUBE_MARK_MASQ).clear_mark_bits(KUBE_MARK_MASQ);
+        let postrouting = ChainSpec::new("postrouting", [marked.masquerade(PortSelection::Random)]);
+        chains.push(postrouting.with_hook("nat", NF_INET_POST_ROUTING, NF_IP_PRI_NAT_SRC));
+        chains.extend(settings.localhost_node_ports.then(loopback_guard_chain));
+        chains
+    }
+
+    /// Returns the two NAT chains of a hook: one before those of other software, and one after.
+    fn nat_chains(
+        self,
+        name: &str,
+        hook: u32,
+        client: &str,
+        settings: &NodeSettings,
+    ) -> [ChainSpec; 2] {
+        let restricted = Family::ALL.map(|family| {
+            let rule = load_frontend(family).lookup(&self.set(Set::Restricted, family), REG, None);
+            rule.jump(SOURCE_RANGES_CHAIN)
+        });
+        let first = restricted.into_iter().chain([Rule::default().goto(client)]);
+        // Before Linux 6.17, a lookup can miss an element while a transaction replaces it. So look
+        // again before rejecting the connection.
+        let cluster_ips = Family::ALL.into_iter().flat_map(|family| {
+            [self.to_cluster_ip(family).jump(client), self.to_cluster_ip(family).goto("unserved")]
+        });
+        let unallocated = settings.service_cidrs.iter().map(|cidr| to_cidr(*cidr).goto("unserved"));
+        [
+            ChainSpec::new(name, first).with_hook("nat", hook, PRIORITY_BEFORE_KUBE_PROXY),
+            ChainSpec::new(&format!("{name}-unserved"), cluster_ips.chain(unallocated)).with_hook(
+                "nat",
+                hook,
+                PRIORITY_LAST_DNAT,
+            ),
+        ]
+    }
+
+    /// Returns the chains that find a client's target: one for addresses, one for NodePorts.
+    fn client_chains(
+        self,
+        name: &str,
+        maps: &[(Scope, bool)],
+        settings: &NodeSettings,
+    ) -> [ChainSpec; 2] {
+        let node_ports_chain = format!("{name}-node-ports");
+        let (mut addresses, mut node_ports) = (Vec::new(), Vec::new());
+        for family in Family::ALL {
+            for &(scope, is_masqueraded) in maps {
+                let find_target = |key: Rule, set| {
+                    let rule = key.lookup(&self.set(set, family), REG, Some(REG)).store_priority();
+                    if is_masqueraded { rule.set_mark_bits(KUBE_MARK_MASQ) } else { rule }
+                        .goto("dispatch")
+                };
+                addresses.push(find_target(load_frontend(family), Set::Addresses(scope)));
+                let port = Rule::default().family(family).load_l4proto(REG).load_dport(REG + 1);
+                node_ports.push(find_target(port, Set::NodePorts(scope)));
+            }
+        }
+        if name == "from-node" {
+            let localhost = to_cidr(IpAddr::from(Ipv4Addr::LOCALHOST).into());
+            addresses
+                .extend(settings.localhost_node_ports.then(|| localhost.goto(&node_ports_chain)));
+            let loopback = [IPV4_LOOPBACK_CIDR, IpAddr::from(Ipv6Addr::LOCALHOST).into()];
+            addresses.extend(loopback.map(|cidr| to_cidr(cidr).verdict(NFT_RETURN, None)));
+        }
+        let to_node = |cidr: &IpNet| to_cidr(*cidr).destination_local().goto(&node_ports_chain);
+        addresses.extend(settings.node_port_cidrs.iter().map(to_node));
+        [ChainSpec::new(name, addresses), ChainSpec::new(&node_ports_chain, node_ports)]
+    }
+
+    /// Returns the chain that sends a packet to an endpoint of its target.
+    fn dispatch_chain(self) -> ChainSpec {
+        let mut rules = vec![
+            Rule::default().has_priority(REJECT_TARGET).goto("refuse"),
+            discard(Rule::default().has_priority(DROP_TARGET)),
+        ];
+        for family in Family::ALL {
+            let client = load_pool(family).load_address(true, family, REG + 1);
+            let size = Rule::default().family(family).load_priority_bits(POOL_SIZE_MASK);
+            rules.extend([
+                self.dnat_by(client, Set::Affinity, family),
+                size.lookup(&self.set(Set::Sizes, family), REG, Some(NFT_REG_VERDICT)),
+                // The pool has shrunk since the target was read, so take its first endpoint.
+                self.shared_rule(SharedRule::ChooseEndpoint(family, 1)),
+            ]);
+        }
+        rules.push(discard(Rule::default()));
+        ChainSpec::new("dispatch", rules)
+    }
+
+    /// Returns the chain that records session affinity, and removes the target from the packet.
+    fn translated_chain(self) -> ChainSpec {
+        let record = Family::ALL.map(|family| {
+            load_pool(family).lookup(&self.set(Set::Timeouts, family), REG, Some(NFT_REG_VERDICT))
+        });
+        ChainSpec::new("translated", record.into_iter().chain([Rule::default().set_priority(0)]))
+    }
+
+    /// Returns the chain that rejects unknown ports of cluster IPs and drops unallocated addresses.
+    /// It exempts local addresses, because IPVS and NodeLocal DNSCache put cluster IPs on an
+    /// interface.
+    fn unserved_chain(self) -> ChainSpec {
+        let mut rules = vec![Rule::default().destination_local().verdict(NF_ACCEPT, None)];
+        rules.extend(Family::ALL.map(|family| self.to_cluster_ip(family).goto("refuse")));
+        rules.push(discard(Rule::default()));
+        ChainSpec::new("unserved", rules)
+    }
+
+    pub(crate) fn shared_rule(self, rule: SharedRule) -> Rule {
+        match rule {
+            SharedRule::ChooseEndpoint(family, size) => {
+                self.dnat_by(load_pool(family).load_random(REG + 1, size), Set::Endpoints, family)
+            }
+            SharedRule::RecordAffinity(family, seconds) => {
+                let endpoint = REG + 1 + address_registers(family);
+                let timeout = Duration::from_secs(seconds.into());
+                load_pool(family)
+                    .load_address(true, family, REG + 1)
+                    .load_address(false, family, endpoint)
+                    .load_dport(endpoint + address_registers(family))
+                    .update_map(&self.set(Set::Affinity, family), REG, endpoint, timeout)
+            }
+            SharedRule::AllowPrefix(family, len) => {
+                let prefix = IpNet::new_assert(family.unspecified(), len);
+                let first = REG + 2 + address_registers(family);
+                let last = first + address_registers(family);
+                load_frontend(family)
+                    .load_address(true, family, first)
+                    .mask(first, &octets(prefix.netmask()))
+                    .load_address(true, family, last)
+                    .set_bits(last, &octets(prefix.hostmask()))
+                    .lookup(&self.set(Set::SourceRanges, family), REG, None)
+                    .verdict(NFT_RETURN, None)
+            }
+        }
+    }
+
+    fn dnat_by(self, key: Rule, map: Set, family: Family) -> Rule {
+        let endpoint = key.lookup(&self.set(map, family), REG, Some(REG));
+        endpoint.dnat(family, REG, REG + address_registers(family))
+    }
+
+    fn to_cluster_ip(self, family: Family) -> Rule {
+        let address = Rule::default().family(family).load_address(false, family, REG);
+        address.lookup(&self.set(Set::ClusterIps, family), REG, None)
+    }
+
+    fn set(self, set: Set, family: Family) -> String {
+        set.name(family, self.generation)
+    }
+}
+
+/// Returns the name of the chain that starts with a shared rule.
+pub(crate) fn chain_of(rule: SharedRule) -> String {
+    match rule {
+        SharedRule::ChooseEndpoint(family, size) => format!("choose{}-{size}", family.version()),
+        SharedRule::RecordAffinity(family, seconds) => {
+            format!("record-affinity{}-{seconds}", family.version())
+        }
+        SharedRule::AllowPrefix(..) => SOURCE_RANGES_CHAIN.to_owned(),
+    }
+}
+
+/// Returns the chain that keeps other hosts from using loopback addresses, which `route_localnet`
+/// would allow (CVE-2020-8558).
+fn loopback_guard_chain() -> ChainSpec {
+    let rules = [Rule::destination, Rule::source].map(|match_address| {
+        discard(match_address(Rule::default().family(Family::V4), IPV4_LOOPBACK_CIDR).not_iif("lo"))
+    });
+    ChainSpec::new("loopback-guard", rules).with_hook("filter", NF_INET_PRE_ROUTING, NF_IP_PRI_RAW)
+}
+
+fn address_registers(family: Family) -> u32 {
+    u32::from(family.bits()) / 32
+}
+
+fn load_frontend(family: Family) -> Rule {
+    let protocol = REG + address_registers(family);
+    let address = Rule::default().family(family).load_address(false, family, REG);
+    address.load_l4proto(protocol).load_dport(protocol + 1)
+}
+
+fn load_pool(family: Family) -> Rule {
+    Rule::default().family(family).load_priority_bits(!POOL_SIZE_MASK)
+}
+
+fn to_cidr(cidr: IpNet) -> Rule {
+    Rule::default().family(Family::of_net(&cidr)).destination(cidr)
+}
+
+fn discard(rule: Rule) -> Rule {
+    rule.verdict(NF_DROP, None)
+}

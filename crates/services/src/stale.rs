@@ -1,0 +1,178 @@
+//! Deletes the conntrack and session affinity entries that would keep sending clients to a removed
+//! endpoint. Each has its own thread, because the conntrack table may have a million entries.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant};
+
+use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use weft_host::lock;
+use weft_netlink::codec::attr;
+use weft_netlink::conntrack::uapi::{IPS_DST_NAT, IPS_SEEN_REPLY};
+use weft_netlink::conntrack::{self, Entry, Filter};
+use weft_netlink::nft::batch::{for_each_element, ignore_enoent};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
+use weft_proto::Family;
+
+use crate::model::{CompiledService, Frontend, ServicePort};
+use crate::nft::TABLE;
+use crate::nft::sets::{Delta, Key, Set, Value, decode_affinity};
+use crate::nft::writer::{TRANSACTION_ELEMENTS, TableWriter};
+use crate::table::Table;
+
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The pause after a cleanup, as a multiple of its duration. It limits the CPU use under churn.
+const CLEANUP_PAUSE_FACTOR: u32 = 3;
+
+/// Says which kinds of entries may have become stale.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CleanupRequest {
+    affinity: bool,
+    conntrack: bool,
+    /// The UDP frontends of the changed Services, including those that no longer exist.
+    udp_frontends: BTreeSet<Frontend>,
+}
+
+impl CleanupRequest {
+    pub(crate) fn everything() -> Self {
+        Self { affinity: true, conntrack: true, ..Self::default() }
+    }
+
+    /// Adds the old or the new version of a changed Service.
+    pub(crate) fn add_service(&mut self, service: &CompiledService) {
+        let frontends = service.ports.iter().flat_map(ServicePort::frontends).map(|(_, it)| it);
+        self.udp_frontends.extend(frontends.filter(|it| it.protocol == IPPROTO_UDP));
+        self.conntrack |= !self.udp_frontends.is_empty();
+        self.affinity |= service.affinity_timeout_s.is_some();
+    }
+
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.affinity |= other.affinity;
+        self.conntrack |= other.conntrack;
+        self.udp_frontends.extend(other.udp_frontends);
+    }
+
+    /// Returns true if the entry must be deleted. `local` has this node's addresses.
+    pub(crate) fn is_stale(&self, entry: &Entry, table: &Table, local: &BTreeSet<IpAddr>) -> bool {
+        let is_translated = entry.status & IPS_DST_NAT != 0;
+        let mut frontends = table.possible_frontends(&entry.original, local);
+        let Some(claim) = frontends.clone().find_map(|it| table.owner(it)) else {
+            return is_translated && frontends.any(|it| self.udp_frontends.contains(&it));
+        };
+        if entry.original.protocol == IPPROTO_UDP {
+            return claim.port().serving.binary_search(&entry.reply.source).is_err();
+        }
+        // The connection attempt began while the rules were missing. With its entry,
+        // retransmissions would not be translated either.
+        !is_translated && entry.status & IPS_SEEN_REPLY == 0
+    }
+}
+
+/// The handle to the cleanup threads, which exit when the handle is dropped.
+pub(crate) struct Cleaner {
+    requests: mpsc::Sender<CleanupRequest>,
+    /// The netlink port ID in the notifications about deleted affinity entries.
+    pub port: u32,
+}
+
+impl Cleaner {
+    pub(crate) fn spawn(table: Arc<Mutex<Table>>) -> Result<Self, NetlinkError> {
+        let (mut netfilter, mut route) =
+            (NetlinkSocket::open(NETLINK_NETFILTER)?, NetlinkSocket::open(NETLINK_ROUTE)?);
+        let shared = table.clone();
+        let conntrack = spawn_worker("services-ct", move |request| {
+            clean_conntrack(&mut netfilter, &mut route, &shared, request).map(|()| true)
+        })?;
+        let mut writer = TableWriter::open()?;
+        let port = writer.socket.port();
+        // Affinity comes first, because it decides where a UDP flow goes once its entry is gone.
+        let requests = spawn_worker("affinity", move |request| {
+            // A packet that is in flight can put a deleted entry back, so repeat until none is
+            // found.
+            let is_done = !request.affinity || clean_affinity(&mut writer, &table)? == 0;
+            if request.conntrack {
+                let _ = conntrack.send(request.clone());
+            }
+            Ok(is_done)
+        })?;
+        Ok(Self { requests, port })
+    }
+
+    /// Starts a cleanup. Call this after the rules have changed, or the old rules would recreate
+    /// the entries.
+    pub(crate) fn request(&self, request: CleanupRequest) {
+        if request.affinity || request.conntrack {
+            let _ = self.requests.send(request);
+        }
+    }
+}
+
+/// Starts a thread that calls `clean` for the queued requests, and again until it returns true.
+fn spawn_worker(
+    name: &str,
+    mut clean: impl FnMut(&CleanupRequest) -> Result<bool, NetlinkError> + Send + 'static,
+) -> std::io::Result<mpsc::Sender<CleanupRequest>> {
+    let (requests, queue) = mpsc::channel::<CleanupRequest>();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let (mut unfinished, mut is_failing) = (None, false);
+        while let Some(mut request) = unfinished.take().or_else(|| queue.recv().ok()) {
+            queue.try_iter().for_each(|more| request.merge(more));
+            let start = Instant::now();
+            let result = clean(&request);
+            if let (Err(error), false) = (&result, is_failing) {
+                tracing::warn!("cannot delete the flows to removed Service endpoints: {error}");
+            }
+            is_failing = result.is_err();
+            unfinished = (result != Ok(true)).then_some(request);
+            let pause = if is_failing {
+                CLEANUP_RETRY_DELAY
+            } else {
+                start.elapsed() * CLEANUP_PAUSE_FACTOR
+            };
+            std::thread::sleep(pause);
+        }
+    })?;
+    Ok(requests)
+}
+
+fn clean_conntrack(
+    netfilter: &mut NetlinkSocket,
+    route: &mut NetlinkSocket,
+    table: &Mutex<Table>,
+    request: &CleanupRequest,
+) -> Result<(), NetlinkError> {
+    let local = route.retry_or_accept(conntrack::local_addresses)?;
+    let mut stale = Vec::new();
+    conntrack::dump(netfilter, Filter::All, |entry| {
+        stale.extend(request.is_stale(entry, &lock(table), &local).then(|| entry.key()));
+    })?;
+    conntrack::delete(netfilter, stale)?.first_error.map_or(Ok(()), Err)
+}
+
+/// Deletes the stale session affinity entries, and returns their number.
+fn clean_affinity(writer: &mut TableWriter, table: &Mutex<Table>) -> Result<usize, NetlinkError> {
+    let mut stale = Vec::new();
+    let mut check = |element: &[u8]| {
+        let [key, value] = [NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_DATA].map(|part| {
+            attr(element, part).and_then(|it| attr(it, NFTA_DATA_VALUE)).unwrap_or_default()
+        });
+        if let Some((pool, client, endpoint)) = decode_affinity(key, value)
+            && !lock(table).pools.endpoints(pool).contains(&endpoint)
+        {
+            stale.push((Key::Affinity(pool, client), Value::Endpoint(endpoint)));
+        }
+    };
+    // A transaction in any table marks the dump as interrupted, but none changes these maps.
+    writer.socket.set_accept_interrupted(true);
+    for family in Family::ALL {
+        for_each_element(&mut writer.socket, TABLE, &Set::Affinity.name(family, 0), &mut check)?;
+    }
+    for chunk in stale.chunks(TRANSACTION_ELEMENTS) {
+        // If an entry has expired meanwhile, the next round deletes the others.
+        let removed = chunk.iter().copied().collect();
+        ignore_enoent(writer.apply(Delta { removed, ..Delta::default() }))?;
+    }
+    Ok(stale.len())
+}

@@ -1,0 +1,284 @@
+//! The desired contents of the nftables sets. Updating one Service yields the changed elements, in
+//! a time that depends only on the size of that Service.
+
+mod pools;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weft_netlink::conntrack::Tuple;
+use weft_proto::Family;
+use weft_proto::api::services::FrontendKind;
+
+use self::pools::{MAX_POOLS, PoolKey, Pools};
+use crate::model::{CompiledService, Frontend, NodeSettings, ServicePort, TrafficPolicy};
+use crate::nft::sets::{DROP_TARGET, Delta, Key, PoolId, REJECT_TARGET, Scope, Value};
+
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    pub settings: NodeSettings,
+    pub pools: Pools,
+    services: BTreeMap<String, Entry>,
+    /// The Services that ask for each frontend. They are sorted, and the highest precedence wins.
+    claims: BTreeMap<Frontend, Vec<Claim>>,
+    /// The frontends that have several claims.
+    contested: BTreeSet<Frontend>,
+    /// The Services that have problems of their own.
+    faulty: BTreeSet<String>,
+    /// The health check ports with the names of their Services.
+    health_checks: BTreeSet<(u16, String)>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    service: Arc<CompiledService>,
+    /// Sorted by key. Pools without endpoints do not exist.
+    pools: Vec<(PoolKey, PoolId)>,
+    /// Whether a pool is missing because of [`MAX_POOLS`].
+    lacks_pool: bool,
+}
+
+/// A Service's request for a frontend.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    pub service: Arc<CompiledService>,
+    pub kind: FrontendKind,
+    port_index: usize,
+}
+
+impl Claim {
+    pub(crate) fn port(&self) -> &ServicePort {
+        &self.service.ports[self.port_index]
+    }
+
+    /// Orders claims so that an external IP, which any user can set, never displaces an address
+    /// that was allocated.
+    fn precedence(&self) -> (FrontendKind, &str, &str) {
+        (self.kind, &self.service.created, &self.service.name)
+    }
+}
+
+impl Table {
+    /// Replaces or deletes a Service, and adds the resulting element changes to `delta`.
+    pub(crate) fn update(
+        &mut self,
+        name: &str,
+        new: Option<Arc<CompiledService>>,
+        delta: &mut Delta,
+    ) {
+        let old = self.get(name).cloned();
+        let ports = || old.iter().chain(&new).flat_map(|service| &service.ports);
+        let frontends: BTreeSet<Frontend> =
+            ports().flat_map(ServicePort::frontends).map(|(_, frontend)| frontend).collect();
+        let cluster_ips: BTreeSet<IpAddr> = ports().map(|port| port.cluster_ip.ip).collect();
+        self.visit_frontends(&frontends, &cluster_ips, &mut |key, value| delta.remove(key, value));
+
+        let old_pools = self.services.remove(name).map(|entry| entry.pools).unwrap_or_default();
+        let (pools, lacks_pool) = self.update_pools(old_pools, new.as_deref(), delta);
+        self.update_claims(name, new.as_ref(), &frontends);
+        self.faulty.remove(name);
+        if let Some(port) = old.and_then(|old| old.health_check_port) {
+            self.health_checks.remove(&(port, name.to_owned()));
+        }
+        if let Some(service) = new {
+            if lacks_pool || !service.problems.is_empty() {
+                self.faulty.insert(name.to_owned());
+            }
+            self.health_checks.extend(service.health_check_port.map(|it| (it, name.to_owned())));
+            self.services.insert(name.to_owned(), Entry { service, pools, lacks_pool });
+        }
+        self.visit_frontends(&frontends, &cluster_ips, &mut |key, value| delta.add(key, value));
+    }
+
+    /// Returns the Service's new pools, and whether any could not be created.
+    fn update_pools(
+        &mut self,
+        mut pools: Vec<(PoolKey, PoolId)>,
+        service: Option<&CompiledService>,
+        delta: &mut Delta,
+    ) -> (Vec<(PoolKey, PoolId)>, bool) {
+        let mut desired = BTreeMap::new();
+        if let Some(service) = service {
+            for port in &service.ports {
+                for (_, policy) in port.frontends().flat_map(|(kind, _)| scopes(service, kind)) {
+                    desired.insert(pool_key(service, port, policy), port.endpoints(policy));
+                }
+            }
+        }
+        desired.retain(|_, endpoints| !endpoints.is_empty());
+        for (key, id) in pools.extract_if(.., |(key, _)| !desired.contains_key(key)) {
+            self.pools.delete(key, id, delta);
+        }
+        let mut updated = Vec::with_capacity(desired.len());
+        for (key, endpoints) in &desired {
+            if let Some(id) = find_pool(&pools, *key).or_else(|| self.pools.create(*key, delta)) {
+                self.pools.set_endpoints(id, endpoints, delta);
+                updated.push((*key, id));
+            }
+        }
+        let lacks_pool = updated.len() < desired.len();
+        (updated, lacks_pool)
+    }
+
+    /// Replaces the claims of the named Service. `affected` has its old and its new frontends.
+    fn update_claims(
+        &mut self,
+        name: &str,
+        new: Option<&Arc<CompiledService>>,
+        affected: &BTreeSet<Frontend>,
+    ) {
+        for frontend in affected {
+            let claims = self.claims.entry(*frontend).or_insert_with(|| Vec::with_capacity(1));
+            claims.retain(|claim| claim.service.name != name);
+        }
+        if let Some(service) = new {
+            for (port_index, port) in service.ports.iter().enumerate() {
+                for (kind, frontend) in port.frontends() {
+                    let claim = Claim { service: service.clone(), kind, port_index };
+                    let claims = self.claims.entry(frontend).or_default();
+                    let at = claims.partition_point(|it| it.precedence() <= claim.precedence());
+                    claims.insert(at, claim);
+                }
+            }
+        }
+        for frontend in affected {
+            self.contested.remove(frontend);
+            match self.claims[frontend].len() {
+                0 => drop(self.claims.remove(frontend)),
+                1 => {}
+                _ => drop(self.contested.insert(*frontend)),
+            }
+        }
+    }
+
+    /// Calls `visit` with the current elements of these frontends and cluster IPs.
+    fn visit_frontends(
+        &self,
+        frontends: &BTreeSet<Frontend>,
+        cluster_ips: &BTreeSet<IpAddr>,
+        visit: &mut dyn FnMut(Key, Value),
+    ) {
+        for &frontend in frontends {
+            let Some(claim) = self.owner(frontend) else { continue };
+            for (scope, policy) in scopes(&claim.service, claim.kind) {
+                visit(Key::Frontend(scope, frontend), Value::Target(self.target(claim, policy)));
+            }
+            if let (FrontendKind::LoadBalancer, Some(ranges)) =
+                (claim.kind, &claim.port().source_ranges)
+            {
+                visit(Key::Restricted(frontend), Value::Member);
+                ranges.iter().for_each(|it| visit(Key::SourceRange(frontend, *it), Value::Member));
+            }
+        }
+        for &ip in cluster_ips {
+            let from_first = self.claims.range(Frontend { ip, protocol: 0, port: 0 }..);
+            let mut on_address = from_first.take_while(|(frontend, _)| frontend.ip == ip);
+            if on_address.any(|(_, claims)| claims[0].kind == FrontendKind::ClusterIp) {
+                visit(Key::ClusterIp(ip), Value::Member);
+            }
+        }
+    }
+
+    fn target(&self, claim: &Claim, policy: TrafficPolicy) -> u32 {
+        let key = pool_key(&claim.service, claim.port(), policy);
+        match find_pool(&self.services[&claim.service.name].pools, key) {
+            Some(id) => id.bits | self.pools.endpoints(id).len() as u32,
+            None if claim.port().cluster.is_empty() => REJECT_TARGET,
+            // A load balancer may send the client's next attempt to a node that has an endpoint.
+            None => DROP_TARGET,
+        }
+    }
+
+    /// Adds all elements that a Service needs to `delta`, for a rebuild.
+    pub(crate) fn add_elements(&self, name: &str, delta: &mut Delta) {
+        let Some(Entry { service, pools, .. }) = self.services.get(name) else { return };
+        for (key, id) in pools {
+            self.pools.elements(*key, *id).for_each(|(key, value)| delta.add(key, value));
+        }
+        let frontends = service.ports.iter().flat_map(ServicePort::frontends).map(|(_, it)| it);
+        let cluster_ips = service.ports.iter().map(|port| port.cluster_ip.ip);
+        self.visit_frontends(&frontends.collect(), &cluster_ips.collect(), &mut |key, value| {
+            delta.add(key, value);
+        });
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&Arc<CompiledService>> {
+        self.services.get(name).map(|entry| &entry.service)
+    }
+
+    /// Returns all Services, sorted by name.
+    pub(crate) fn services(&self) -> impl ExactSizeIterator<Item = &Arc<CompiledService>> {
+        self.services.values().map(|entry| &entry.service)
+    }
+
+    pub(crate) fn frontend_count(&self) -> usize {
+        self.claims.len()
+    }
+
+    /// Returns the claim of the Service that gets the frontend's traffic.
+    pub(crate) fn owner(&self, frontend: Frontend) -> Option<&Claim> {
+        self.claims.get(&frontend)?.first()
+    }
+
+    /// Returns the frontends that a connection may be addressed to, in the order in which the rules
+    /// look them up. `local` has this node's addresses.
+    pub(crate) fn possible_frontends(
+        &self,
+        tuple: &Tuple,
+        local: &BTreeSet<IpAddr>,
+    ) -> impl Iterator<Item = Frontend> + Clone + use<> {
+        let (ip, port) = (tuple.destination.ip(), tuple.destination.port());
+        let exact = Frontend { ip, protocol: tuple.protocol, port };
+        let has_node_ports = local.contains(&ip) && self.settings.has_node_ports_on(ip);
+        let node_port = Frontend { ip: Family::of(ip).unspecified(), ..exact };
+        [exact].into_iter().chain(has_node_ports.then_some(node_port))
+    }
+
+    pub(crate) fn health_check_ports(&self) -> impl Iterator<Item = u16> + '_ {
+        self.health_checks.iter().map(|(port, _)| *port)
+    }
+
+    /// Returns the Service that has this `healthCheckNodePort`.
+    pub(crate) fn service_by_health_check_port(&self, port: u16) -> Option<&Arc<CompiledService>> {
+        let (found, name) = self.health_checks.range((port, String::new())..).next()?;
+        self.get(name).filter(|_| *found == port)
+    }
+
+    /// Returns each Service that is not served as specified, once per reason.
+    pub(crate) fn problems(&self) -> Vec<(&CompiledService, String)> {
+        let mut all = Vec::new();
+        for Entry { service, lacks_pool, .. } in self.faulty.iter().map(|name| &self.services[name])
+        {
+            let limit =
+                lacks_pool.then(|| format!("the limit of {MAX_POOLS} Service ports is reached"));
+            all.extend(service.problems.iter().cloned().chain(limit).map(|why| (&**service, why)));
+        }
+        for frontend in &self.contested {
+            let claims = &self.claims[frontend];
+            let (address, protocol) = (frontend.address(), frontend.protocol_name());
+            let why = format!("{address}/{protocol} belongs to Service {}", claims[0].service.name);
+            all.extend(claims[1..].iter().map(|claim| (&*claim.service, why.clone())));
+        }
+        all
+    }
+}
+
+/// Returns the maps that hold a frontend of this kind, each with the traffic policy of its clients.
+fn scopes(service: &CompiledService, kind: FrontendKind) -> Vec<(Scope, TrafficPolicy)> {
+    use TrafficPolicy::{Cluster, Local};
+    match (kind, service.external_policy) {
+        (FrontendKind::ClusterIp, _) => vec![(Scope::Internal, service.internal_policy)],
+        (_, Cluster) => vec![(Scope::External, Cluster)],
+        // Clients on this node bypass the load balancer, so they use the endpoints of all nodes.
+        (_, Local) => vec![(Scope::Local, Local), (Scope::Internal, Cluster)],
+    }
+}
+
+fn pool_key(service: &CompiledService, port: &ServicePort, policy: TrafficPolicy) -> PoolKey {
+    PoolKey { cluster_ip: port.cluster_ip, policy, affinity_timeout_s: service.affinity_timeout_s }
+}
+
+fn find_pool(pools: &[(PoolKey, PoolId)], key: PoolKey) -> Option<PoolId> {
+    pools.binary_search_by_key(&key, |(key, _)| *key).ok().map(|at| pools[at].1)
+}

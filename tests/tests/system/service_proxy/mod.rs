@@ -1,0 +1,8 @@
+//! The service proxy (`SERVICE_PROXY=on`), with real agents and real packets in both families. The
+//! tests with the real kube-proxy are in `e2e::service_proxy`.
+
+mod endpoints;
+mod faults;
+mod frontends;
+mod lab;
+mod visibility;
