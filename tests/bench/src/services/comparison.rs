@@ -90,16 +90,12 @@ fn measure(
     let ready = ms(testbed.time_until_served_by(0)?);
     println!("{name}: ready after {ready:.0} ms");
     let put = |slice: &Value| write(&testbed.cluster.underlay(), "PUT", slice);
-    let (after_write, with_write) = testbed.time_changes(ENDPOINT_CHANGES, CHANGE_INTERVAL, put)?;
-    for (what, times) in
-        [("after the API server's response", &after_write), ("including the write", &with_write)]
-    {
-        let [median, p99] = [50, 99].map(|rank| ms(percentile(times, rank)));
-        println!("{name}: endpoint change {what}: p50 {median:.1} ms, p99 {p99:.1} ms");
-    }
+    let changes = testbed.time_changes(ENDPOINT_CHANGES, CHANGE_INTERVAL, put)?;
+    let [median, p99] = [50, 99].map(|rank| ms(percentile(&changes, rank)));
+    println!("{name}: endpoint change: p50 {median:.1} ms, p99 {p99:.1} ms");
     let memory = memory_mib()?;
     println!("{name}: {memory:.1} MiB of added resident memory");
-    Ok([ready, ms(percentile(&after_write, 99)), memory])
+    Ok([ready, p99, memory])
 }
 
 fn create_fillers(netns: &Netns) -> Result<()> {

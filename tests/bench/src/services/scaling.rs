@@ -19,7 +19,7 @@ const ENDPOINT_CHANGES: usize = 200;
 const CHANGE_INTERVAL: Duration = Duration::from_millis(20);
 const CONNECTION_ROUNDS: usize = 101;
 const CONNECTIONS_PER_ROUND: usize = 40;
-const ADD_COUNT: usize = 8;
+const ADD_COUNT: u32 = 50;
 
 pub(super) fn run() -> Result<()> {
     let reference = measure(REFERENCE_SIZE)?;
@@ -51,7 +51,7 @@ fn measure((services, endpoints): (u32, u32)) -> Result<Testbed> {
     println!("  ready after {:.0} ms, with {cpu_ms} ms of the agent's CPU time", ms(ready));
 
     let put = |slice: &_| testbed.cluster.api()?.put(slice).map(drop);
-    let (_, changes) = testbed.time_changes(ENDPOINT_CHANGES, CHANGE_INTERVAL, put)?;
+    let changes = testbed.time_changes(ENDPOINT_CHANGES, CHANGE_INTERVAL, put)?;
     let [p50, p99] = [50, 99].map(|rank| ms(percentile(&changes, rank)));
     println!("  endpoint change: p50 {p50:.1} ms, p99 {p99:.1} ms");
     println!("  added resident memory: {:.1} MiB", testbed.agent_mib()? - idle_mib);
@@ -59,15 +59,20 @@ fn measure((services, endpoints): (u32, u32)) -> Result<Testbed> {
     let start = Instant::now();
     node.exec(&["nft", "flush ruleset"])?;
     testbed.time_until_served_by(0)?;
-    println!("  back after `nft flush ruleset`: {:.0} ms", ms(start.elapsed()));
+    let rebuild = start.elapsed();
+    println!("  back after `nft flush ruleset`: {:.0} ms", ms(rebuild));
 
     for (when, command) in
         [("while idle", "list tables"), ("during a rebuild", "add chain inet weft-services damage")]
     {
         let sandboxes = (0..ADD_COUNT).map(|_| node.sandbox()).collect::<Result<Vec<_>>>()?;
         node.exec(&["nft", command])?;
-        let times =
-            sandboxes.iter().map(|it| Ok(node.shim().attach(it)?.1)).collect::<Result<Vec<_>>>()?;
+        let time_add = |sandbox| {
+            // Spread the calls over the whole rebuild.
+            std::thread::sleep(rebuild / ADD_COUNT);
+            Ok(node.shim().attach(sandbox)?.1)
+        };
+        let times = sandboxes.iter().map(time_add).collect::<Result<Vec<_>>>()?;
         let [p50, max] = [50, 100].map(|rank| ms(percentile(&times, rank)));
         println!("  ADD {when}: p50 {p50:.1} ms, max {max:.1} ms");
     }

@@ -80,19 +80,20 @@ impl Testbed {
     }
 
     /// Changes the endpoint of `probe` an even number of times, with `pause` before each change.
-    /// Returns the times from the end of each `write`, and the times from its start.
+    /// Returns the times from the start of each `write` until a connection reaches the new
+    /// endpoint.
     pub(super) fn time_changes(
         &self,
         count: usize,
         pause: Duration,
         write: impl Fn(&Value) -> Result<()>,
-    ) -> Result<(Vec<Duration>, Vec<Duration>)> {
+    ) -> Result<Vec<Duration>> {
         let time_change = |server| {
             let [_, slice] = self.probe_objects(server);
             std::thread::sleep(pause);
             let start = Instant::now();
             write(&slice)?;
-            Ok((self.time_until_served_by(server)?, start.elapsed()))
+            self.time_until_served_by(server).map(|_| start.elapsed())
         };
         (1..=count).map(|round| time_change(round % 2)).collect()
     }
