@@ -24,6 +24,10 @@ use weft_proto::settings::Takeover;
 
 use crate::messages::{Document, NodeReply, RelayRequest, Scope, Selection};
 
+/// The error message of routes that need a fully started agent.
+pub(crate) const STILL_STARTING: &str =
+    "the agent is still starting; `agent status` shows what it is waiting for";
+
 /// The implementations of all route groups.
 #[derive(Clone)]
 pub struct Backends {
@@ -212,8 +216,7 @@ pub trait DiagnosticsBackend: Send + Sync + 'static {
         request: RelayRequest,
     ) -> BoxFuture<'_, Result<Vec<NodeReply>, BackendError>> {
         let _ = request;
-        let why =
-            "the agent is still starting; `agent status` shows what it is waiting for".to_owned();
+        let why = STILL_STARTING.to_owned();
         Box::pin(std::future::ready(Err(BackendError::NotReady(why))))
     }
 

@@ -14,7 +14,7 @@ use weft_config::StatusUi;
 use weft_proto::api::flows::MAX_FLOWS;
 use weft_status::condition_docs::explanation;
 
-use crate::backend::Observer;
+use crate::backend::{Observer, STILL_STARTING};
 use crate::guard::{check_host, has_token};
 use crate::messages::{Document, Scope, Selection};
 use crate::page;
@@ -38,8 +38,7 @@ async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
     let uri = request.uri().clone();
     let (path, raw) = (uri.path(), uri.query());
     let Some(observer) = api.backends.observer.as_deref() else {
-        let why = "the agent is still starting; `agent status` shows what it is waiting for";
-        return error_for_path(path, StatusCode::SERVICE_UNAVAILABLE, "not_ready", why);
+        return error_for_path(path, StatusCode::SERVICE_UNAVAILABLE, "not_ready", STILL_STARTING);
     };
     if let Err(why) = authorize(&api, observer.exposure(), &request) {
         return error_for_path(path, StatusCode::FORBIDDEN, "forbidden", why);

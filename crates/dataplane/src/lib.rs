@@ -56,6 +56,7 @@ pub(crate) use apply::{MAX_BATCH_SIZE, OpError, send_batch};
 pub use cleanup::{HostAddress, cleanup, global_addresses, list_attachments, overlaps};
 pub use error::{DataplaneError, netlink_error};
 pub use fastpath::{FlowBytes, Flows};
+pub use firewall::egress::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use handle::{Dataplane, DataplaneHandle};
 pub use hints::RETRY_HINT;

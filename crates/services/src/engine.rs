@@ -327,7 +327,8 @@ impl Engine {
         if !settings.localhost_node_ports {
             sysctls::restore_route_localnet(&self.config.run_dir)?;
         }
-        self.writer.finish_rebuild(&settings)?;
+        self.writer
+            .finish_rebuild(&settings, [self.config.vxlan_port, self.config.encryption_port])?;
         if settings.localhost_node_ports {
             sysctls::enable_route_localnet(&self.config.run_dir)?;
         }

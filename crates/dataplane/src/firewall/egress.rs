@@ -17,7 +17,7 @@ use weft_netlink::uapi::{IPPROTO_UDP, NF_DROP, NFT_JUMP, NFT_RETURN};
 /// masquerading.
 pub(super) const INVALID_CHAIN: &str = "invalid";
 /// The lowest unprivileged port.
-const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+pub const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// Minimum length of a range of unreserved ports in which masquerading preserves source ports. If
 /// two pods use the same source port toward the same server, one of them needs another port from
 /// that range.
@@ -134,7 +134,8 @@ fn free_port_ranges(reserved: &[u16]) -> impl Iterator<Item = (u16, u16)> + '_ {
     rows.filter(|(first, last)| first <= last && !reserved.contains(first))
 }
 
-fn longest_free_range(reserved: &[u16]) -> (u16, u16) {
+/// Returns the longest range of unprivileged ports without a reserved one. `reserved` must be sorted.
+pub fn longest_free_range(reserved: &[u16]) -> (u16, u16) {
     free_port_ranges(reserved)
         .max_by_key(|(first, last)| last - first)
         .unwrap_or((FIRST_UNPRIVILEGED_PORT, u16::MAX))

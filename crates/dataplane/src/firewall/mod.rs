@@ -5,7 +5,7 @@
 //! in one transaction.
 
 mod anti_spoofing;
-mod egress;
+pub(crate) mod egress;
 pub(crate) mod fast_path;
 mod relay;
 pub(crate) mod ruleset;

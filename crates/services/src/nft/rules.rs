@@ -14,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use weft_dataplane::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
 use weft_netlink::nft::expr::{REG, Rule, octets};
 use weft_netlink::nft::nat::PortSelection;
 use weft_netlink::nft::types::Hook;
@@ -61,7 +62,11 @@ pub(crate) struct RuleBuilder {
 
 impl RuleBuilder {
     /// Returns all chains except those of shared rules.
-    pub(crate) fn chains(self, settings: &NodeSettings) -> Vec<ChainSpec> {
+    pub(crate) fn chains(
+        self,
+        settings: &NodeSettings,
+        mut tunnel_ports: [u16; 2],
+    ) -> Vec<ChainSpec> {
         let from_pod = || Rule::default().iif_group(POD_GROUP);
         let mut chains = vec![
             ChainSpec::new(
@@ -102,8 +107,17 @@ impl RuleBuilder {
         }
 
         // The mark is cleared, because a tunnel's outer packet would inherit it.
-        let marked = Rule::default().has_mark_bits(KUBE_MARK_MASQ).clear_mark_bits(KUBE_MARK_MASQ);
-        let postrouting = ChainSpec::new("postrouting", [marked.masquerade(PortSelection::Random)]);
+        let marked =
+            |rule: Rule| rule.has_mark_bits(KUBE_MARK_MASQ).clear_mark_bits(KUBE_MARK_MASQ);
+        // Replies to the UDP port of a tunnel would go to the tunnel instead of the client.
+        tunnel_ports.sort_unstable();
+        let (first, last) = longest_free_range(&tunnel_ports);
+        let udp = marked(Rule::default().l4proto(IPPROTO_UDP).min_sport(FIRST_UNPRIVILEGED_PORT));
+        let rules = [
+            udp.masquerade_to(first, last, PortSelection::Random),
+            marked(Rule::default()).masquerade(PortSelection::Random),
+        ];
+        let postrouting = ChainSpec::new("postrouting", rules);
         chains.push(postrouting.with_hook("nat", NF_INET_POST_ROUTING, NF_IP_PRI_NAT_SRC));
         chains.extend(settings.localhost_node_ports.then(loopback_guard_chain));
         chains

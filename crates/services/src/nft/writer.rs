@@ -94,9 +94,13 @@ impl TableWriter {
     }
 
     /// Replaces all rules with ones for the new generation, and then deletes everything else.
-    pub(crate) fn finish_rebuild(&mut self, settings: &NodeSettings) -> Result<(), NetlinkError> {
+    pub(crate) fn finish_rebuild(
+        &mut self,
+        settings: &NodeSettings,
+        tunnel_ports: [u16; 2],
+    ) -> Result<(), NetlinkError> {
         let mut obsolete = self.socket.retry_or_accept(|socket| read_chains(socket, TABLE))?;
-        let chains = self.rules.chains(settings);
+        let chains = self.rules.chains(settings, tunnel_ports);
         let mut batch = Batch::new(&mut self.socket, TABLE);
         batch.add(NFT_MSG_DELRULE, 0, |_| {});
         for chain in &chains {

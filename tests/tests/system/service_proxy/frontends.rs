@@ -6,6 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use anyhow::{bail, ensure};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use serde_json::json;
+use weft_netlink::conntrack;
+use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_tests::conditions::wait_condition;
@@ -280,4 +283,22 @@ fn service_addresses_may_be_assigned_to_the_node() -> Result {
     wait_servers(&outside, (own, 80).into(), "c")?;
     lab.api()?.delete("services", "default", "web")?;
     wait_error(&outside, (own, 80).into(), ConnectionRefused)
+}
+
+#[test]
+fn masquerading_avoids_the_udp_ports_of_the_tunnels() -> Result {
+    const VXLAN_PORT: u16 = 31_000;
+    let lab = Lab::start(&[("VXLAN_PORT", &VXLAN_PORT.to_string())])?;
+    lab.serve("c")?;
+    let entries = lab.node(1).netns().run(|| -> Result<_> {
+        let (mut socket, mut all) =
+            (NetlinkSocket::open(nix::libc::NETLINK_NETFILTER as isize)?, Vec::new());
+        conntrack::dump(&mut socket, conntrack::Filter::All, |entry| all.push(entry.reply))?;
+        Ok(all)
+    })??;
+    let flows =
+        entries.iter().filter(|it| it.protocol == IPPROTO_UDP && it.source.port() == ECHO_PORT);
+    let lowest = flows.map(|it| it.destination.port()).min();
+    ensure!(lowest > Some(VXLAN_PORT), "{lowest:?}");
+    Ok(())
 }
