@@ -238,7 +238,8 @@ fn invalid_values_are_rejected_by_name() -> Result {
 /// YAML reads a bare `on` or `off` as a boolean. Neither may become a value that stops the agent.
 #[test]
 fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
-    const AMBIGUOUS: [&str; 4] = ["ENCRYPTION", "METRICS_ADDR", "STATUS_ADDR", "STATUS_UI"];
+    const AMBIGUOUS: [&str; 5] =
+        ["ENCRYPTION", "METRICS_ADDR", "SERVICE_HEALTH_ADDR", "STATUS_ADDR", "STATUS_UI"];
     let switches = VARS.iter().filter(|var| var.words.contains(&"off") || var.words.contains(&"1"));
     for (word, skipped, takeover) in
         [("on", &AMBIGUOUS[..], Takeover::On), ("off", &[], Takeover::Off)]
