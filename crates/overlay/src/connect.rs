@@ -89,14 +89,27 @@ pub fn source_address(own: &[IpAddr], to: IpAddr) -> Option<IpAddr> {
 /// Attempts a TCP connection to `to` from one of the node's `own` overlay addresses. If none has
 /// the right family, the kernel chooses the source address.
 pub async fn try_tcp(own: &[IpAddr], to: SocketAddr, timeout: Duration) -> Outcome {
-    match tokio::time::timeout(timeout, connect_once(source_address(own, to.ip()), to)).await {
+    try_tcp_with_source(own, to, timeout).await.0
+}
+
+/// Like [`try_tcp`], but also returns the address and port that the socket was bound to.
+pub async fn try_tcp_with_source(
+    own: &[IpAddr],
+    to: SocketAddr,
+    timeout: Duration,
+) -> (Outcome, Option<SocketAddr>) {
+    let socket = open_socket(source_address(own, to.ip()), to);
+    let source = socket.as_ref().ok().and_then(|socket| socket.local_addr().ok());
+    let attempt = async { connect_once(socket?, to).await };
+    let outcome = match tokio::time::timeout(timeout, attempt).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(error)) => Outcome::Failed(error.to_string()),
         Err(_) => Outcome::TimedOut,
-    }
+    };
+    (outcome, source)
 }
 
-async fn connect_once(from: Option<IpAddr>, to: SocketAddr) -> io::Result<Outcome> {
+fn open_socket(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     match to {
         SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?,
@@ -105,6 +118,10 @@ async fn connect_once(from: Option<IpAddr>, to: SocketAddr) -> io::Result<Outcom
     if let Some(from) = from {
         socket.bind(SocketAddr::new(from, 0))?;
     }
+    Ok(socket)
+}
+
+async fn connect_once(socket: TcpSocket, to: SocketAddr) -> io::Result<Outcome> {
     let (errors, start) = (socket.as_fd().try_clone_to_owned()?, Instant::now());
     match socket.connect(to).await {
         Ok(_) => Ok(Outcome::Open(elapsed_micros(start))),

@@ -9,14 +9,17 @@
 //! separately.
 
 pub(crate) mod dns;
+mod endpoints;
 pub mod evaluate;
 pub(crate) mod probes;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use weft_host::machine;
 use weft_overlay::connect::{self, CLOSED_PORT, Outcome};
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
@@ -117,6 +120,9 @@ pub struct SendResults {
     /// The outcome of each TCP connection attempt.
     pub tcp: Vec<Outcome>,
     pub(crate) dns: Vec<Outcome>,
+    /// The endpoint that DNAT chose for each TCP target. Older releases do not report it.
+    #[serde(default)]
+    pub(crate) endpoints: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 /// Counts of received probes, by sender.
@@ -179,12 +185,18 @@ pub(crate) async fn send(diagnostics: &Diagnostics, plan: &Plan) -> Result<SendR
     plan.validate(|ip| ledger.ranges().iter().any(|range| range.contains(&ip)))?;
     let (run, own) = (diagnostics.sessions.tests.get(plan.run)?, diagnostics.ipam.own_addresses());
     let dns_query = if plan.dns.is_empty() { Vec::new() } else { encode_query(&plan.name)? };
+    let try_tcp =
+        |to: &SocketAddr| connect::try_tcp_with_source(&own, *to, connect::CONNECT_TIMEOUT);
     let (paths, tcp, dns) = tokio::join!(
         run.probe(&plan.peers, diagnostics.dataplane.mtu()),
-        join_all(plan.tcp.iter().map(|to| connect::try_tcp(&own, *to, connect::CONNECT_TIMEOUT))),
+        join_all(plan.tcp.iter().map(try_tcp)),
         join_all(plan.dns.iter().map(|server| dns::query_server(&own, *server, &dns_query))),
     );
-    Ok(SendResults { paths, tcp, dns })
+    let (tcp, sources): (Vec<_>, Vec<_>) = tcp.into_iter().unzip();
+    let connections: Vec<_> =
+        sources.into_iter().zip(&plan.tcp).filter_map(|(from, to)| Some((from?, *to))).collect();
+    let endpoints = machine::blocking(move || endpoints::read_endpoints(&connections)).await;
+    Ok(SendResults { paths, tcp, dns, endpoints: endpoints.unwrap_or_default() })
 }
 
 impl Plan {

@@ -54,7 +54,7 @@ impl Tuple {
         })
     }
 
-    fn write(&self, w: &mut Writer, kind: u16) {
+    pub(super) fn write(&self, w: &mut Writer, kind: u16) {
         let (from, to) = (self.source.ip(), self.destination.ip());
         w.nest(kind, |w| {
             w.nest(CTA_TUPLE_IP, |w| {

@@ -15,6 +15,7 @@ pub use self::entry::{Entry, EntryKey, TcpInfo, Tuple};
 use self::entry::{write_source, write_tcp_flags};
 use self::uapi::*;
 use crate::codec::Writer;
+use crate::nft::batch::ignore_enoent;
 use crate::route::{self, Address};
 use crate::socket::{NetlinkError, NetlinkSocket};
 use crate::uapi::{AF_UNSPEC, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, RTM_GETADDR};
@@ -87,6 +88,18 @@ pub fn dump(
         |w| filter.write(w),
         |_, payload| payload.get(4..).and_then(Entry::parse).iter().for_each(&mut each),
     )
+}
+
+/// Returns the entry in the default zone that has `tuple` in either direction.
+pub fn get(netfilter: &mut NetlinkSocket, tuple: Tuple) -> Result<Option<Entry>, NetlinkError> {
+    let mut found = None;
+    let query = |w: &mut Writer| {
+        write_header(w, Some(tuple.family()));
+        tuple.write(w, CTA_TUPLE_ORIG);
+    };
+    let parse = |_, payload: &[u8]| found = payload.get(4..).and_then(Entry::parse);
+    ignore_enoent(netfilter.request(IPCTNL_MSG_CT_GET, query, parse))?;
+    Ok(found)
 }
 
 /// A change to existing entries.

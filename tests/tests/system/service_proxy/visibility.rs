@@ -71,7 +71,12 @@ fn commands_and_metrics_show_services() -> Result {
     wait_for_output(node, "status", 0, &["1 service, 6 endpoints"])?;
     wait_for_output(node, "flows default/web", 0, &["default/web"])?;
     wait_for_output(node, &format!("trace {a} default/web 80"), 0, &["service default/web", &c])?;
-    wait_for_output(node, "test --to default/web:80", 0, &["default/web:80 (10.96.0.10:80)"])?;
+    let tested = [
+        "default/web:80 (10.96.0.10:80)",
+        &format!("{c}:7070 from n1"),
+        &format!("{c}:7070 from n2"),
+    ];
+    wait_for_output(node, "test --to default/web:80", 0, &tested)?;
     wait_for_output(node, "test --to default/db:80", 2, &["no Service `default/db`"])?;
     let metrics = node.request("GET", "/metrics", b"")?.text();
     for sample in ["weft_services 1", "weft_services_synced 1", "weft_service_frontends 24"] {

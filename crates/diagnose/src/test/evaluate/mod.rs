@@ -258,12 +258,7 @@ impl Test {
         let mut checks = vec![match self.service() {
             Some(at) => {
                 let what = format!("the API server's service {at}");
-                self.check_server(
-                    "services",
-                    &what,
-                    &self.attempts(at).collect::<Vec<_>>(),
-                    KUBE_PROXY_HINT,
-                )
+                self.check_tcp_server("services", &what, at, KUBE_PROXY_HINT)
             }
             None => skipped("services", "no service is known; specify one with --to ADDRESS:PORT"),
         }];
@@ -282,17 +277,36 @@ impl Test {
         for (name, at) in &self.targets {
             let what =
                 if *name == at.to_string() { name.clone() } else { format!("{name} ({at})") };
-            checks.push(self.check_server(
-                "outside",
-                &what,
-                &self.attempts(*at).collect::<Vec<_>>(),
-                EXTERNAL_HINT,
-            ));
+            checks.push(self.check_tcp_server("outside", &what, *at, EXTERNAL_HINT));
         }
         if self.targets.is_empty() {
             checks.push(skipped("outside", "specify a server with --to HOST:PORT"));
         }
         checks
+    }
+
+    /// Checks a TCP server. For a Service, the message ends with the chosen endpoints: those of the
+    /// failed attempts, or all if none failed.
+    fn check_tcp_server(
+        &self,
+        check: &'static str,
+        what: &str,
+        to: SocketAddr,
+        hint: &str,
+    ) -> Check {
+        let mut attempts: Vec<_> = self.attempts(to).collect();
+        let mut check = self.check_server(check, what, &attempts, hint);
+        if check.result == CheckResult::Failed {
+            attempts.retain(|(_, outcome)| !matches!(outcome, Outcome::Open(_)));
+        }
+        let describe =
+            |node: &Node| Some(format!("{} from {}", node.sent.endpoints.get(&to)?, node.name));
+        let chosen: Vec<_> = attempts.iter().filter_map(|(node, _)| describe(node)).collect();
+        if !chosen.is_empty() {
+            let chosen = join_first(chosen.iter(), MAX_LISTED_NAMES);
+            check.message = format!("{}; endpoint {chosen}", check.message);
+        }
+        check
     }
 
     fn check_server(
