@@ -13,7 +13,7 @@ use weft_cluster::identity::duplicate;
 use weft_cluster::identity::node_key::{self, has_raft_log};
 use weft_cluster::leases::IpamService;
 use weft_cluster::leases::journal::{Journal, JournalContents};
-use weft_config::{Config, ServiceProxyMode, accepted_keys};
+use weft_config::{Config, accepted_keys};
 use weft_controller::BootParams;
 use weft_dataplane::DataplaneConfig;
 use weft_ipam::Ledger;
@@ -47,7 +47,8 @@ pub(crate) fn dataplane_config(
         encryption_port: config.encryption_port,
         forward_accept: config.forward_accept,
         enforces_policy: config.expect_npc && boot.kubernetes.is_some(),
-        serves_services: config.service_proxy == ServiceProxyMode::On,
+        // Starting the proxy repeats this check, and reports any error.
+        serves_services: weft_services::must_serve(config).unwrap_or(false),
         fast_path: config.fast_path,
         lightweight: true,
         masquerade: config.masquerade,

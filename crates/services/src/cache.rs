@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weft_host::rate_limit::write_cooldown;
 use weft_host::{files, lock, machine};
+use weft_proto::api::{Condition, Health, Reason};
 
 use crate::model::{CompiledService, NodeSettings};
 use crate::nft::sets::Delta;
@@ -20,7 +21,7 @@ const FORMAT_VERSION: u32 = 1;
 /// The shortest and longest time between two writes. In between, it grows with the file's size.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_WRITE_INTERVAL: Duration = Duration::from_secs(300);
-const WRITE_RETRY_DELAY: Duration = Duration::from_secs(60);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
 struct Contents<Service> {
@@ -50,6 +51,8 @@ pub(crate) struct CacheWriter {
     revision: watch::Receiver<u64>,
     /// The revision on disk, or `None` after [`Self::close`]. It is locked during a write.
     write_lock: Mutex<Option<u64>>,
+    /// The error of the latest write, if it failed.
+    error: Mutex<Option<io::Error>>,
 }
 
 impl CacheWriter {
@@ -58,7 +61,13 @@ impl CacheWriter {
         table: Arc<Mutex<Table>>,
         revision: watch::Receiver<u64>,
     ) -> Self {
-        Self { path: state_dir.join(FILE), table, revision, write_lock: Mutex::new(Some(0)) }
+        Self {
+            path: state_dir.join(FILE),
+            table,
+            revision,
+            write_lock: Mutex::new(Some(0)),
+            error: Mutex::default(),
+        }
     }
 
     pub(crate) async fn run(self: Arc<Self>) {
@@ -78,27 +87,33 @@ impl CacheWriter {
         }
     }
 
-    /// Writes any pending change. Returns the number of bytes written, or logs the error.
+    /// Writes any pending change. Returns the number of bytes written, or `None` on failure.
     pub(crate) fn flush(&self) -> Option<usize> {
         let mut written = lock(&self.write_lock);
         let revision = *self.revision.borrow();
         if written.is_none_or(|written| written == revision) {
             return Some(0);
         }
-        let log = |error: &io::Error| {
-            tracing::warn!(
-                "cannot write {}, which is needed to boot without the API server: {error}",
-                self.path.display()
-            );
-        };
-        self.write().inspect_err(log).inspect(|_| *written = Some(revision)).ok()
+        let result = self.write().inspect(|_| *written = Some(revision));
+        let bytes = result.as_ref().ok().copied();
+        *lock(&self.error) = result.err();
+        bytes
+    }
+
+    /// Returns a condition while the file is outdated because it cannot be written.
+    pub(crate) fn condition(&self) -> Option<Condition> {
+        let error = lock(&self.error).as_ref()?.to_string();
+        Some(Condition::new(
+            Health::Degraded,
+            Reason::ServiceCacheUnwritable,
+            format!("cannot write {}: {error}; Services still work", self.path.display()),
+            "free disk space or make the directory writable; the node needs this file to boot \
+             while the API server is down",
+        ))
     }
 
     fn write(&self) -> io::Result<usize> {
-        let table = lock(&self.table);
-        let (settings, services) =
-            (table.settings.clone(), Vec::from_iter(table.services().cloned()));
-        drop(table);
+        let (settings, services) = lock(&self.table).snapshot();
         let services: Vec<&CompiledService> = services.iter().map(Arc::as_ref).collect();
         files::replace_json(&self.path, &Contents { version: FORMAT_VERSION, settings, services })?;
         Ok(std::fs::metadata(&self.path)?.len() as usize)

@@ -310,10 +310,7 @@ impl Engine {
     }
 
     fn write_table(&mut self) -> Result<(), NetlinkError> {
-        let table = lock(&self.published.table);
-        let (settings, services) =
-            (table.settings.clone(), Vec::from_iter(table.services().cloned()));
-        drop(table);
+        let (settings, services) = lock(&self.published.table).snapshot();
         self.writer.begin_rebuild()?;
         let mut delta = Delta::default();
         for service in services {

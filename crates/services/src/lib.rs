@@ -28,4 +28,4 @@ mod table;
 mod tests;
 mod watches;
 
-pub use proxy::{ServiceProxy, ServiceProxyInputs, remove};
+pub use proxy::{ServiceProxy, ServiceProxyInputs, must_serve, remove};

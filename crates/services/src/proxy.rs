@@ -55,7 +55,7 @@ pub struct ServiceProxy {
 }
 
 impl ServiceProxy {
-    /// Starts the proxy if it is turned on, or if it was and has not handed over to kube-proxy yet.
+    /// Starts the proxy if it [must serve](must_serve) Services.
     pub fn start(
         inputs: ServiceProxyInputs,
         tasks: &mut PendingTasks,
@@ -63,10 +63,7 @@ impl ServiceProxy {
         let ServiceProxyInputs { config, kubernetes, consensus, underlay } = inputs;
         let kubernetes = kubernetes.filter(|_| config.service_proxy != ServiceProxyMode::ForceOff);
         let Some((kube, events)) = kubernetes else { return remove(&config).map(|_| None) };
-        if config.service_proxy == ServiceProxyMode::Off
-            && !config.state_dir.join(cache::FILE).exists()
-            && !TableWriter::open()?.is_installed()?
-        {
+        if !must_serve(&config)? {
             return Ok(None);
         }
         let state = Published::default();
@@ -134,13 +131,18 @@ impl ServiceProxy {
 
     /// Returns the proxy's health conditions.
     pub fn conditions(&self) -> Vec<Condition> {
-        let conditions = |state: &Published| lock(&state.report).conditions(&lock(&state.table));
-        self.active_state().map(conditions).unwrap_or_default()
+        let Some(state) = self.active_state() else { return Vec::new() };
+        let mut all = lock(&state.report).conditions(&lock(&state.table));
+        all.extend(self.cache.condition());
+        all
     }
 
     /// Writes pending changes to the cache file before the agent exits.
     pub fn flush_cache(&self) {
         self.cache.flush();
+        if let Some(condition) = self.cache.condition() {
+            tracing::warn!("{}", condition.message);
+        }
     }
 
     /// Returns the problems by the name and UID of their Service.
@@ -168,6 +170,17 @@ impl ServiceBackend for ServiceProxy {
             listed.await.unwrap_or_else(|it| Err(it.to_string())).map_err(BackendError::Internal)
         })
     }
+}
+
+/// Returns true if the proxy is turned on, or if it was and has not handed over to kube-proxy yet.
+pub fn must_serve(config: &Config) -> Result<bool> {
+    Ok(match config.service_proxy {
+        ServiceProxyMode::On => true,
+        ServiceProxyMode::ForceOff => false,
+        ServiceProxyMode::Off => {
+            config.state_dir.join(cache::FILE).exists() || TableWriter::open()?.is_installed()?
+        }
+    })
 }
 
 /// Runs the engine on its own thread. Returns its input queue, and a channel that closes on exit.

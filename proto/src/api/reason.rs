@@ -165,6 +165,7 @@ reasons! {
         NotReady,
         AddressWanted,
         PolicyNotKept,
+        ServiceCacheUnwritable,
     }
 }
 

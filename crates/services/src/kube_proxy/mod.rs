@@ -74,12 +74,17 @@ impl KubeProxyMonitor {
             let is_running =
                 self.probe_and_forward_settings().await || fetch_has_synced().await.is_some();
             lock(&self.state.report).is_kube_proxy_running = is_running;
-            let found =
-                if is_running && !is_handing_over { Vec::new() } else { self.find_rules().await };
+            let found = if is_running && !is_handing_over {
+                Ok(Vec::new())
+            } else {
+                self.find_rules().await
+            };
+            let failure = found.as_ref().err().map(unreadable_rules_condition);
+            let found = found.unwrap_or_default();
             self.share_ports(is_running, !found.is_empty()).await;
             if !is_handing_over {
                 let condition = self.remove_leftovers(found).await;
-                self.report(condition);
+                self.report(failure.or(condition));
             } else if self.is_ready(&found).await {
                 if !lock(&self.state.report).holds_health_check_ports {
                     return;
@@ -154,10 +159,9 @@ impl KubeProxyMonitor {
         self.report(Some(handover_condition(START_HINT)));
     }
 
-    async fn find_rules(&self) -> Vec<(Family, Backend)> {
+    async fn find_rules(&self) -> anyhow::Result<Vec<(Family, Backend)>> {
         let socket = self.socket.clone();
-        let found = machine::blocking(move || rules::find(&mut lock(&socket))).await;
-        found.ok().and_then(Result::ok).unwrap_or_default()
+        Ok(machine::blocking(move || rules::find(&mut lock(&socket))).await??)
     }
 
     /// Removes orphaned rules after the grace period. Returns a condition if the operator must do
@@ -199,4 +203,10 @@ const RESTART_HINT: &str = "restart kube-proxy, so that it takes over the health
 fn handover_condition(hint: &str) -> Condition {
     let message = "SERVICE_PROXY is off, but weft keeps serving Services until kube-proxy is ready on this node";
     Condition::new(Health::Degraded, Reason::ServiceHandover, message, hint)
+}
+
+fn unreadable_rules_condition(error: &anyhow::Error) -> Condition {
+    let message = format!("cannot check whether kube-proxy has left rules behind: {error}");
+    let hint = "`nft list chains | grep -i kube` shows any such rules; the agent keeps retrying";
+    Condition::new(Health::Degraded, Reason::KubeProxyLeftovers, message, hint)
 }

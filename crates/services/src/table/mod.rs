@@ -60,6 +60,11 @@ impl Claim {
 }
 
 impl Table {
+    /// Returns the settings and all Services, for slow work that must not hold the table's lock.
+    pub(crate) fn snapshot(&self) -> (NodeSettings, Vec<Arc<CompiledService>>) {
+        (self.settings.clone(), self.services().cloned().collect())
+    }
+
     /// Replaces or deletes a Service, and adds the resulting element changes to `delta`.
     pub(crate) fn update(
         &mut self,

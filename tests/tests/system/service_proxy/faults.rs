@@ -100,6 +100,10 @@ fn turning_the_proxy_off_without_kube_proxy_keeps_services() -> Result {
     lab.serve("b")?;
     lab.restart_with("SERVICE_PROXY", "off")?;
     wait_condition(lab.node(1), &Reason::ServiceHandover)?;
+    lab.node(1).exec(&["iptables-nft", "-P", "FORWARD", "DROP"])?;
+    wait_until("the accept rules for Services", WAIT_TIMEOUT, || {
+        Ok(lab.node(1).exec(&["iptables-nft", "-S"])?.contains("--ctstate SNAT"))
+    })?;
     lab.serve("c")?;
     for mode in ["force-off", "off"] {
         lab.restart_with("SERVICE_PROXY", mode)?;
@@ -109,6 +113,22 @@ fn turning_the_proxy_off_without_kube_proxy_keeps_services() -> Result {
         ensure!(!node.exec(&["nft", "list tables"])?.contains("weft-services"));
         ensure!(node.exec(&["sysctl", "-n", "net.ipv4.conf.all.route_localnet"])?.trim() == "0");
     }
+    Ok(())
+}
+
+#[test]
+fn an_unwritable_cache_file_is_reported_until_it_is_written() -> Result {
+    let lab = Lab::start(&[])?;
+    let file = lab.node(1).spec().state_dir().join("services.json");
+    wait_until("a directory in place of the file", WAIT_TIMEOUT, || {
+        std::fs::remove_file(&file)?;
+        Ok(std::fs::create_dir(&file).is_ok())
+    })?;
+    lab.serve("c")?;
+    wait_condition(lab.node(1), &Reason::ServiceCacheUnwritable)?;
+    std::fs::remove_dir(&file)?;
+    wait_healthy([lab.node(1)])?;
+    ensure!(std::fs::read_to_string(&file)?.contains(&lab.pod_ip('c', Family::V4)?.to_string()));
     Ok(())
 }
 
