@@ -142,10 +142,11 @@ test-kernels: IN_VM := _program:: debug_info:: loading:: \
     fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
     fast_path::tracking::an_idle_connection service_proxy::frontends::every_client \
     service_proxy::frontends::unserved service_proxy::frontends::source_ranges \
-    service_proxy::endpoints::session_affinity_spans
+    service_proxy::endpoints::session_affinity_spans first_packet::faults::connections_work \
+    first_packet::tcp::one_port first_packet::tcp::conntrack_follows
 test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf nf_conntrack_netlink \
     nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq nft_nat nft_numgen \
-    nft_reject_inet
+    nft_reject_inet nft_queue nfnetlink_queue
 test-kernels: TEST_BINARIES := programs system
 test-kernels: IGNORED :=
 test-kernels: SUITES := bullseye bookworm
@@ -263,7 +264,7 @@ bench-%:
 	@$(MAKE) --no-print-directory build
 	$(if $(filter $(AS_SHIPPED),$*),@IMAGE_PROFILE=dist $(MAKE) --no-print-directory image)
 	$(if $(filter check,$*),$(SUDO) $(BIN)/bench attach)
-	$(if $(filter check,$*),$(SUDO) env ROUNDS="$(or $(ROUNDS),9)" $(BIN)/bench datapath)
+	$(if $(filter check,$*),$(SUDO) env ROUNDS="$(or $(ROUNDS),9)" $(BIN)/bench datapath setups)
 	$(if $(filter policy,$*),$(BIN)/bench compile)
 	$(SUDO) env RENEW="$(RENEW)" $(BIN)/bench $(patsubst policy,packets,$*) $(ARGS)
 

@@ -50,6 +50,8 @@ pub(crate) fn dataplane_config(
         // Starting the proxy repeats this check, and reports any error.
         serves_services: weft_services::must_serve(config).unwrap_or(false),
         fast_path: config.fast_path,
+        first_packet: config.first_packet,
+        handover_queue: None,
         lightweight: true,
         masquerade: config.masquerade,
         no_masquerade_cidrs: config.no_masquerade_cidrs.clone(),

@@ -194,7 +194,8 @@ async fn serve(mut config: Config) -> Result<StopReason> {
         underlay.first(),
         &underlay::AddressSnapshot::read(&dataplane),
     );
-    let policy = policy::start(&config, boot.kubernetes.is_some(), dataplane.flows())?;
+    let fast_path = dataplane.flows();
+    let policy = policy::start(&config, boot.kubernetes.is_some(), fast_path.clone())?;
     let feed = policy_feed::create_feed(
         policy.as_ref(),
         boot.kubernetes.as_ref().map(|context| &context.kube),
@@ -247,6 +248,7 @@ async fn serve(mut config: Config) -> Result<StopReason> {
     };
     tracing::info!("stopping; the data plane is left in place");
     running.tasks.abort_all();
+    fast_path.retire_connections();
     running.policy.flush_policy_cache();
     running.services.iter().for_each(|proxy| proxy.flush_cache());
     shut_down(Some(&consensus), Some(&mesh)).await;

@@ -116,6 +116,7 @@ pub(crate) async fn wire(
         kubernetes: kube_and_events.clone(),
         consensus: consensus.clone(),
         underlay: underlay.clone(),
+        fast_path: dataplane.flows(),
     };
     let services = ServiceProxy::start(inputs, &mut tasks)?;
 

@@ -1,6 +1,6 @@
-//! Converts the committed eBPF object to Rust constants, so that the binaries need no ELF parser.
+//! Converts the committed eBPF objects to Rust constants, so that the binaries need no ELF parser.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::error::Error;
 use std::fmt::Write;
 use std::path::Path;
@@ -11,56 +11,82 @@ use aya_obj::{Function, Map, Object};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-const OBJECT: &str = "c/fastpath.o";
 const PROGRAMS: [&str; 5] = ["forward", "learn_pod", "learn_tunnel", "learn_outer", "decapsulate"];
-/// The placeholder numbers by which the compiled eBPF code refers to the ELF symbols of its maps
-/// and load-time constants. `relocate` in programs.rs resolves them.
-const SYMBOLS: [(&str, i32); 6] = [
-    (".bss", 0),
-    ("flows_v4", 1),
-    ("flows_v6", 1),
-    ("records_v4", 2),
-    ("records_v6", 2),
-    (".rodata", CONSTANTS),
-];
-const CONSTANTS: i32 = 3;
+/// The name prefixes of the maps and the load-time constants. The compiled code refers to each by its
+/// index in this list, which `relocate` in programs.rs resolves.
+const SYMBOLS: [&str; 6] = [".bss", "flows", "records", "connections", "control", ".rodata"];
+const CONSTANTS: i32 = 5;
 
 fn main() -> Result<()> {
-    println!("cargo:rerun-if-changed={OBJECT}");
     if std::env::var("CARGO_CFG_TARGET_ENDIAN")? != "little" {
-        return Err(format!("{OBJECT} needs a little-endian target").into());
+        return Err("the eBPF objects need a little-endian target".into());
     }
-    let mut object = Object::parse(&std::fs::read(OBJECT)?)?;
+    let mut out = format!("const CONSTANTS: u32 = {CONSTANTS};\n");
+    for name in ["fastpath", "first_packet"] {
+        println!("cargo:rerun-if-changed=c/{name}.o");
+        let items = convert(Object::parse(&std::fs::read(format!("c/{name}.o"))?)?)?;
+        writeln!(out, "pub(crate) mod {name} {{ use super::*; {items} }}")?;
+    }
+    Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("object.rs"), out)?)
+}
+
+/// Returns the Rust constants for one object.
+fn convert(mut object: Object) -> Result<String> {
     let maps = std::mem::take(&mut object.maps);
-    let symbols = SYMBOLS.into_iter().map(|(name, number)| (name, number, &maps[name]));
+    let symbols = maps.iter().filter_map(|(name, map)| {
+        let (_, number) =
+            SYMBOLS.into_iter().zip(0..).find(|(prefix, _)| name.starts_with(prefix))?;
+        Some((name.as_str(), number, map))
+    });
     object.relocate_maps(symbols, &HashSet::new())?;
     // Linux 5.11 has functions and data sections in BTF, but none of the later kinds.
     let features = BtfFeatures::new(true, true, true, false, false, false, false, false);
     let btf = object.fixup_and_sanitize_btf(&features)?.ok_or("the object has no BTF")?;
 
     let mut out = format!("pub(crate) const BTF: &[u8] = &{:?};\n", btf.to_bytes());
-    writeln!(out, "const CONSTANTS: u32 = {CONSTANTS};")?;
     // The programs access the state as a global variable, which needs no lookup.
     let [key_type, _] = btf_types(&maps["flows_v4"])?;
     let state_types = [key_type, btf.id_by_type_name_kind("state", BtfKind::Struct)?];
     let state = map_spec(&maps[".bss"], BPF_F_MMAPABLE, state_types);
     writeln!(out, "pub(crate) const STATE: MapSpec = {state};")?;
     for family in ["v4", "v6"] {
-        let constant = family.to_uppercase();
-        writeln!(out, "pub(crate) static {constant}: FamilyObjects = FamilyObjects {{")?;
-        for name in ["flows", "records"] {
-            let map = &maps[&format!("{name}_{family}")];
-            writeln!(out, "{name}: {},", map_spec(map, map.map_flags(), btf_types(map)?))?;
+        let fields = |names: &[&str]| struct_fields(&object, &maps, family, names);
+        let (constant, common) =
+            (family.to_uppercase(), fields(&["flows", "records"])? + &fields(&PROGRAMS)?);
+        writeln!(
+            out,
+            "pub(crate) static {constant}: FamilyObjects = FamilyObjects {{ {common} }};"
+        )?;
+        if maps.contains_key("connections_v4") {
+            let table = fields(&["connections", "control", "export"])?;
+            writeln!(
+                out,
+                "pub(crate) static TABLE_{constant}: TableObjects = TableObjects {{ {table} }};"
+            )?;
         }
-        for name in PROGRAMS {
-            let program = &object.programs[&format!("{name}_{family}")];
-            let function = &object.functions[&program.function_key()];
+    }
+    Ok(out)
+}
+
+/// Returns a struct field for each of the named maps and programs of one family.
+fn struct_fields(
+    object: &Object,
+    maps: &HashMap<String, Map>,
+    family: &str,
+    names: &[&str],
+) -> Result<String> {
+    let mut out = String::new();
+    for name in names {
+        let symbol = format!("{name}_{family}");
+        if let Some(map) = maps.get(&symbol) {
+            writeln!(out, "{name}: {},", map_spec(map, map.map_flags(), btf_types(map)?))?;
+        } else {
+            let function = &object.functions[&object.programs[&symbol].function_key()];
             check_constant_loads(function)?;
             writeln!(out, "{name}: {},", program_spec(function))?;
         }
-        writeln!(out, "}};")?;
     }
-    Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("object.rs"), out)?)
+    Ok(out)
 }
 
 fn btf_types(map: &Map) -> Result<[u32; 2]> {

@@ -80,6 +80,15 @@ static __always_inline void copy64(void *to, const void *from, size_t len)
         ((__u64 *)to)[i] = ((const volatile __u64 *)from)[i];
 }
 
+static __always_inline bool equal32(const void *a, const void *b, size_t len)
+{
+#pragma unroll
+    for (size_t i = 0; i < len / 4; i++)
+        if (((const __u32 *)a)[i] != ((const __u32 *)b)[i])
+            return false;
+    return true;
+}
+
 static __always_inline bool equal64(const void *a, const void *b, size_t len)
 {
 #pragma unroll

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Compiles the eBPF programs to fastpath.o, which is committed so that building weft needs no clang.
-# usage: build.sh           format the sources, and rebuild the object
-#        build.sh --check   fail if the object is outdated, or if formatting or lints are off
-# The object depends on the versions of clang and of the headers, which are those of Debian 12. It
-# does not depend on the path of the checkout.
+# Compiles the eBPF programs to two objects, which are committed so that building weft needs no clang.
+# usage: build.sh           format the sources, and rebuild the objects
+#        build.sh --check   fail if an object is outdated, or if formatting or lints are off
+# The objects depend on the versions of clang and of the headers, which are those of Debian 12. They
+# do not depend on the path of the checkout.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 work=$(mktemp -d)
@@ -15,26 +15,33 @@ target=(--target=bpfel -mcpu=v2 -O2 -g)
 flags=("${target[@]}" -std=gnu17 -ffreestanding -fno-strict-aliasing -fdebug-compilation-dir=.
     -idirafter "/usr/include/$(gcc -print-multiarch)" -Wall -Wextra -Wshadow -Werror)
 
-[ "${1:-}" = --check ] || clang-format-19 -i ./*.[ch]
-for ipv6 in 0 1; do
-    clang-19 "${flags[@]}" -DIPV6=$ipv6 -emit-llvm -c fastpath.c -o "$work/$ipv6.bc"
-done
-llvm-link-19 "$work/0.bc" "$work/1.bc" -o "$work/fastpath.bc"
-clang-19 "${target[@]}" -Xclang -disable-llvm-passes -c "$work/fastpath.bc" -o "$work/fastpath.o"
-# Removes DWARF, and keeps BTF.
-llvm-strip-19 --strip-debug "$work/fastpath.o"
+compile() { # NAME
+    for ipv6 in 0 1; do
+        clang-19 "${flags[@]}" -DIPV6=$ipv6 -emit-llvm -c "$1.c" -o "$work/$ipv6.bc"
+    done
+    llvm-link-19 "$work/0.bc" "$work/1.bc" -o "$work/$1.bc"
+    clang-19 "${target[@]}" -Xclang -disable-llvm-passes -c "$work/$1.bc" -o "$work/$1.o"
+    # Removes DWARF, and keeps BTF.
+    llvm-strip-19 --strip-debug "$work/$1.o"
+}
 
-if [ "${1:-}" != --check ]; then
-    cp "$work/fastpath.o" fastpath.o
-    exit
-fi
-clang-format-19 --dry-run --Werror ./*.[ch]
-# The static analyzer skips functions in included files, so it gets the programs' files directly.
-mapfile -t programs < <(sed -n 's/^#include "\(.*\)"/\1/p' fastpath.c)
-for ipv6 in 0 1; do
-    clang-tidy-19 --quiet "${programs[@]}" -- "${flags[@]}" -DIPV6=$ipv6 -fno-caret-diagnostics
+check() { # NAME
+    # The static analyzer skips functions in included files, so it gets the programs' files directly.
+    mapfile -t programs < <(sed -n 's/^#include "\(.*\)"/\1/p' "$1.c")
+    for ipv6 in 0 1; do
+        clang-tidy-19 --quiet "${programs[@]}" -- "${flags[@]}" -DIPV6=$ipv6 -fno-caret-diagnostics
+    done
+    if ! cmp --quiet "$work/$1.o" "$1.o"; then
+        echo "$PWD/$1.o does not match its sources: run \`make bpf\` on Debian 12" >&2
+        exit 1
+    fi
+}
+
+format=(-i)
+[ "${1:-}" != --check ] || format=(--dry-run --Werror)
+clang-format-19 "${format[@]}" ./*.[ch] first_packet/*.[ch]
+for name in fastpath first_packet; do
+    [ $name = fastpath ] || flags+=(-DFIRST_PACKET)
+    compile $name
+    if [ "${1:-}" = --check ]; then check $name; else cp "$work/$name.o" .; fi
 done
-if ! cmp --quiet "$work/fastpath.o" fastpath.o; then
-    echo "$PWD/fastpath.o does not match its sources: run \`make bpf\` on Debian 12" >&2
-    exit 1
-fi

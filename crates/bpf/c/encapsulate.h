@@ -92,10 +92,11 @@ static __always_inline void record_departure(struct __sk_buff *skb, const struct
 }
 
 // Encapsulates a packet of a flow into an IPv4 tunnel, and returns the uplink's ifindex in
-// `uplink`. Returns false if the packet needs the VXLAN device.
+// `uplink`. Returns false if the packet needs the VXLAN device. A nonzero `sport` replaces the
+// learned source port.
 static __always_inline bool try_encapsulate(struct __sk_buff *skb, const struct flow_entry *entry,
                                             __u32 flow_index, const struct flow *flow, __u64 now,
-                                            __u32 *uplink)
+                                            __be16 sport, __u32 *uplink)
 {
     const struct frame *frame = skb_data(skb);
     struct flow_outer learned;
@@ -109,6 +110,8 @@ static __always_inline bool try_encapsulate(struct __sk_buff *skb, const struct 
     // This fails, without changing the packet, if the pod has already encapsulated it.
     if (bpf_skb_adjust_room(skb, OUTER_LEN, BPF_ADJ_ROOM_MAC, ENCAP_FLAGS))
         return false;
+    if (sport)
+        learned.outer.sport = sport;
     write_outer_headers(skb, flow, &learned.outer);
     *uplink = learned.outer.ifindex;
     return true;

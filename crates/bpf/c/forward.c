@@ -1,65 +1,6 @@
 // The ingress program on pods' veths and on the VXLAN device, which forwards known flows.
 
-#include "encapsulate.h"
-
-// Packets above the MTU of the tunnel, or of the pods, take the slow path, which fragments them or
-// replies with ICMP "too big". (The bpf_check_mtu helper is only for GPL programs.)
-static __always_inline bool fits_mtu(const struct __sk_buff *skb, const struct frame *frame,
-                                     const struct flow *flow)
-{
-    __u64 segment_payload = skb->gso_size;
-    __u64 mtu = state.pod_mtu;
-
-    if (flow->next_hop != NEXT_HOP_POD)
-        mtu = state.tunnel_mtu;
-    if (!segment_payload)
-        return (__u64)skb->len - ETH_HLEN <= mtu;
-    if (l4_protocol(frame) == IPPROTO_UDP)
-        return sizeof(frame->ip) + sizeof(frame->udp) + segment_payload <= mtu;
-    return is_linear(skb, frame, MIN_TCP_LEN) &&
-           sizeof(frame->ip) + frame->tcp.doff * 4ULL + segment_payload <= mtu;
-}
-
-// Sets the tunnel key the same way as the routes do.
-static __always_inline void set_tunnel_key(struct __sk_buff *skb, const struct flow *flow)
-{
-    // UDP over IPv6 requires a checksum.
-    __u64 flags = flow->next_hop == NEXT_HOP_TUNNEL4 ? BPF_F_ZERO_CSUM_TX : BPF_F_TUNINFO_IPV6;
-    struct bpf_tunnel_key key;
-
-    key.tunnel_id = CONFIG(vni);
-    copy32(key.remote_ipv6, flow->remote, sizeof(flow->remote));
-    key.tunnel_tos = 0;
-    key.tunnel_ttl = CONFIG(tunnel_ttl);
-    key.tunnel_ext = 0;
-    key.tunnel_label = 0;
-    // Older kernels do not know the later fields.
-    bpf_skb_set_tunnel_key(skb, &key, offsetofend(struct bpf_tunnel_key, tunnel_label), flags);
-}
-
-// Passes a packet to the slow path, where the learning programs may see it.
-static __always_inline int pass_with_arrival(const struct frame *frame, const struct tuple *key)
-{
-    struct cpu_records *records = lookup_records();
-
-    if (records) {
-        records->last_arrival.ip_start = ip_start(frame);
-        records->last_arrival.after_ports = after_ports(frame);
-        copy64(&records->last_arrival.key, key, sizeof(*key));
-    }
-    return TC_ACT_UNSPEC;
-}
-
-// Passes an unsupported packet to the slow path. Invalidates the arrival record, so that a
-// reassembled packet is not mistaken for the previous one.
-static __always_inline int pass_without_arrival(void)
-{
-    struct cpu_records *records = lookup_records();
-
-    if (records)
-        records->last_arrival.key.ifindex = 0;
-    return TC_ACT_UNSPEC;
-}
+#include "forward.h"
 
 SEC("classifier")
 int PER_FAMILY(forward)(struct __sk_buff *skb)
@@ -67,37 +8,14 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
     const struct frame *frame = skb_data(skb);
     struct flow flow;
     __u8 tcp_flags;
-    __u32 uplink;
     __u64 now;
 
     if (!parse_frame(skb, frame, skb->ifindex, &flow.key, &tcp_flags))
         return pass_without_arrival();
     __u64 key_hash = hash_key(&flow.key);
-    struct flow_entry *entry = find_entry(&flow.key, key_hash);
-    if (!entry)
+    struct flow_entry *entry = find_valid_flow(&flow, key_hash, tcp_flags, &now);
+    if (!entry || !may_forward(skb, frame, &flow))
         return pass_with_arrival(frame, &flow.key);
-    // On SYN, FIN or RST, invalidate the entry: the next connection with these ports may have
-    // another destination, or be denied.
-    if (tcp_flags) {
-        entry->flow.learned_at = 0;
-        if (tcp_flags & TCPHDR_SYN)
-            entry->bytes = 0;
-        return pass_with_arrival(frame, &flow.key);
-    }
-    if (!read_flow(entry, key_hash, &flow, &now) || hop_limit(frame) <= 1 ||
-        !fits_mtu(skb, frame, &flow))
-        return pass_with_arrival(frame, &flow.key);
-
     count_and_rewrite(skb, frame, entry, &flow);
-    if (flow.next_hop == NEXT_HOP_POD) {
-        entry->vxlan_seen_at = now;
-        return deliver_to_pod(skb, &flow);
-    }
-    if (flow.next_hop == NEXT_HOP_ROUTED)
-        return (int)bpf_redirect_neigh(flow.egress.ifindex, NULL, 0, 0);
-    if (flow.next_hop == NEXT_HOP_TUNNEL4 &&
-        try_encapsulate(skb, entry, slot_index(key_hash), &flow, now, &uplink))
-        return (int)bpf_redirect(uplink, 0);
-    set_tunnel_key(skb, &flow);
-    return (int)bpf_redirect(flow.egress.ifindex, 0);
+    return transmit(skb, entry, key_hash, &flow, now, 0);
 }

@@ -49,6 +49,8 @@ enum next_hop {
     // Into the tunnel, to the IPv4 or IPv6 endpoint that is stored in the entry.
     NEXT_HOP_TUNNEL4 = 4,
     NEXT_HOP_TUNNEL6 = 6,
+    // To one of the endpoints of a Service. See first_packet/path.h.
+    NEXT_HOP_SERVICE = 7,
 };
 
 // What the slow path did with one direction of a connection.
@@ -129,6 +131,10 @@ struct cpu_records {
     __u64 padding[3];
 #endif
     struct departure last_departure;
+#ifdef FIRST_PACKET
+    // The Service endpoint that was chosen for `last_arrival`, as a tc priority, or 0.
+    __u64 endpoint_choice;
+#endif
 };
 
 struct {

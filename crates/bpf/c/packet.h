@@ -15,6 +15,7 @@
 #define TCPHDR_FIN 0x01
 #define TCPHDR_SYN 0x02
 #define TCPHDR_RST 0x04
+#define TCPHDR_ACK 0x10
 // The offset of the flags in the TCP header.
 #define TCP_FLAGS_OFFSET 13
 

@@ -26,8 +26,8 @@ pub(crate) const PART_BTF_REFERENCES: u16 = 5;
 pub(crate) const PART_OPTIONAL: u16 = 1 << 8;
 
 /// Maximum number of eBPF maps, programs and links that are loaded together as one [`Bundle`].
-pub(crate) const MAX_DESCRIPTORS: usize = 24;
-pub(crate) const MAX_BUNDLE_BYTES: usize = 64 << 10;
+pub(crate) const MAX_DESCRIPTORS: usize = 32;
+pub(crate) const MAX_BUNDLE_BYTES: usize = 512 << 10;
 
 /// The definition of an array map.
 pub(crate) struct MapSpec {

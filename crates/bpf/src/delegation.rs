@@ -25,6 +25,19 @@ use crate::loader::{LoadOutcome, MAX_LOG_BYTES, load};
 /// Precedes the verifier's log in a reply. No part of a bundle starts with these bytes.
 const LOG_MARKER: &[u8] = &[0; 4];
 
+/// The size of the largest bundle that the plugins of earlier releases read.
+const MAX_ECHOED_BYTES: usize = 64 << 10;
+
+/// Returns the bytes that identify a bundle in a reply: the bundle itself or, if that may not fit in
+/// a datagram, its FNV-1a hash.
+fn identify(bundle: &[u8]) -> Vec<u8> {
+    if bundle.len() <= MAX_ECHOED_BYTES {
+        return bundle.to_vec();
+    }
+    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    bundle.iter().fold(0xcbf2_9ce4_8422_2325, mix).to_ne_bytes().to_vec()
+}
+
 /// Loads the bundle of eBPF maps and programs that the agent has requested in `run_dir`. Replies
 /// with `errno`, the bundle, the verifier's log if there is one, and the descriptors. Fails if there
 /// is no request, which is the usual case.
@@ -42,7 +55,8 @@ pub fn serve(run_dir: &Path) -> Result<()> {
     let LoadOutcome { fds, verifier_log } = load(&bundle);
     let errno = fds.as_ref().err().and_then(Error::raw_os_error).unwrap_or(0).to_ne_bytes();
     let raw_fds: Vec<RawFd> = fds.iter().flatten().map(AsRawFd::as_raw_fd).collect();
-    let reply = [&errno, bundle.as_slice(), LOG_MARKER, verifier_log.as_bytes()].map(IoSlice::new);
+    let id = identify(&bundle);
+    let reply = [&errno, id.as_slice(), LOG_MARKER, verifier_log.as_bytes()].map(IoSlice::new);
     // Agents that send no BTF predate the log, and would ignore a reply that has one.
     let has_log = !verifier_log.is_empty() && attr(&bundle, PART_BTF | PART_OPTIONAL).is_some();
     sendmsg(
@@ -58,7 +72,8 @@ pub fn serve(run_dir: &Path) -> Result<()> {
 /// Returns what the CNI plugin has loaded for this bundle (see [`serve`]), if its reply has arrived.
 /// Does not block.
 pub fn receive(socket: &UnixDatagram, bundle: &[u8]) -> Option<LoadOutcome> {
-    let mut reply = vec![0; 4 + bundle.len() + LOG_MARKER.len() + MAX_LOG_BYTES];
+    let id = identify(bundle);
+    let mut reply = vec![0; 4 + id.len() + LOG_MARKER.len() + MAX_LOG_BYTES];
     let mut control = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
     loop {
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC;
@@ -72,7 +87,7 @@ pub fn receive(socket: &UnixDatagram, bundle: &[u8]) -> Option<LoadOutcome> {
             }
         }
         let length = message.bytes;
-        let log = match reply.get(4..length).and_then(|reply| reply.strip_prefix(bundle)) {
+        let log = match reply.get(4..length).and_then(|reply| reply.strip_prefix(id.as_slice())) {
             Some([]) => &[],
             Some(rest) if rest.starts_with(LOG_MARKER) => &rest[LOG_MARKER.len()..],
             // This is the reply to an earlier request.

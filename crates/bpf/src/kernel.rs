@@ -15,6 +15,8 @@ pub struct MappedArray(NonNull<[AtomicU64]>);
 
 // SAFETY: the memory is not tied to a thread, and is only accessed through atomics.
 unsafe impl Send for MappedArray {}
+// SAFETY: as above.
+unsafe impl Sync for MappedArray {}
 
 impl MappedArray {
     /// Maps an array whose values total `bytes`. The kernel rejects a length beyond the array's

@@ -73,20 +73,20 @@ pub fn nanoseconds(time: Duration) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use weft_netlink::codec::{text, u32_at};
 
     use super::*;
     use crate::Config;
-    use crate::programs::{BTF, STATE, V4, V6};
+    use crate::programs::fastpath::{BTF, STATE, V4, V6};
 
     /// Returns the name and byte offset of each member of a struct in the object's BTF. A
     /// struct that depends on the family is defined twice, first for IPv4.
-    fn members(name: &str, family: Family) -> Vec<(String, usize)> {
+    pub(crate) fn members_in(btf: &[u8], name: &str, family: Family) -> Vec<(String, usize)> {
         const BTF_KIND_STRUCT: usize = 4;
-        let word = |at| u32_at(BTF, at).unwrap() as usize;
+        let word = |at| u32_at(btf, at).unwrap() as usize;
         let (mut at, strings) = (word(4) + word(8), word(4) + word(16));
-        let name_at = |at| text(&BTF[strings + word(at)..]);
+        let name_at = |at| text(&btf[strings + word(at)..]);
         let mut skip = family.is_ipv6();
         loop {
             assert!(at < strings, "the BTF has no struct {name}");
@@ -110,7 +110,7 @@ mod tests {
     fn assert_members(name: &str, family: Family, expected: &[(&str, usize)]) {
         let expected: Vec<_> =
             expected.iter().map(|(name, at)| ((*name).to_owned(), *at)).collect();
-        assert_eq!(members(name, family), expected);
+        assert_eq!(members_in(BTF, name, family), expected);
     }
 
     #[test]
@@ -136,7 +136,7 @@ mod tests {
                 [entry_len, TABLE_ENTRIES]
             );
             let offset = |parent: &str, member: &str| {
-                let mut members = members(parent, family).into_iter();
+                let mut members = members_in(BTF, parent, family).into_iter();
                 members.find(|(name, _)| name == member).unwrap().1
             };
             assert_eq!([offset("flow_entry", "flow"), offset("flow", "key")], [0, 0]);
@@ -165,6 +165,7 @@ mod tests {
             tunnel_ttl: 0,
             learn_priority: 0,
             redirect_peer: false,
+            first_packet: false,
         };
         let names = config.constants().map(|(name, _)| name);
         assert_members(

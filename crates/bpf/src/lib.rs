@@ -6,6 +6,7 @@
 //! then accesses the maps as [`MappedArray`]s, according to their [`layout`].
 
 mod bundle;
+pub mod connections;
 pub mod delegation;
 mod kernel;
 pub mod layout;

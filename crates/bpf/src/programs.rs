@@ -19,7 +19,15 @@ pub(crate) struct FamilyObjects {
     decapsulate: ProgramSpec<'static>,
 }
 
-// Defines `BTF`, `CONSTANTS`, `STATE`, `V4` and `V6`.
+/// The connection table of one IP family, and the program that exports it.
+pub(crate) struct TableObjects {
+    pub(crate) connections: MapSpec,
+    pub(crate) control: MapSpec,
+    export: ProgramSpec<'static>,
+}
+
+// Defines `CONSTANTS`, and the modules `fastpath` and `first_packet` with `BTF`, `STATE`, `V4` and
+// `V6`. The second also has `TABLE_V4` and `TABLE_V6`.
 include!(concat!(env!("OUT_DIR"), "/object.rs"));
 
 /// The parameters of the fast path's eBPF programs.
@@ -37,6 +45,8 @@ pub struct Config {
     pub learn_priority: u32,
     /// Whether to deliver packets to pods with `bpf_redirect_peer` instead of `bpf_redirect`.
     pub redirect_peer: bool,
+    /// Whether to use the programs that also forward new connections.
+    pub first_packet: bool,
 }
 
 impl Config {
@@ -60,20 +70,35 @@ impl Config {
 }
 
 /// Builds the bundle of all eBPF maps and programs of the fast path. Its order is: the shared
-/// state, two maps and three programs for each family, then the programs for the uplink.
+/// state, two maps and three programs for each family, then the programs for the uplink. With
+/// `first_packet`, the two maps of the connection table and their export program follow each
+/// family's first two maps.
 pub fn build_bundle(config: Config) -> Vec<u8> {
     let (mut bundle, mut families) = (Bundle::default(), Vec::new());
-    let state = bundle.add_map("weft_state", &STATE);
+    let (btf, state, by_family) = if config.first_packet {
+        (first_packet::BTF, first_packet::STATE, [&first_packet::V4, &first_packet::V6])
+    } else {
+        (fastpath::BTF, fastpath::STATE, [&fastpath::V4, &fastpath::V6])
+    };
+    let state = bundle.add_map("weft_state", &state);
     for family in config.families() {
-        let objects = if family.is_ipv6() { &V6 } else { &V4 };
+        let objects = by_family[usize::from(family.is_ipv6())];
         let flows = bundle.add_map("weft_flows", &objects.flows);
-        let maps = [state, flows, bundle.add_map("weft_arrival", &objects.records)];
+        let mut maps = vec![state, flows, bundle.add_map("weft_arrival", &objects.records)];
+        if config.first_packet {
+            let table =
+                if family.is_ipv6() { &first_packet::TABLE_V6 } else { &first_packet::TABLE_V4 };
+            maps.push(bundle.add_map("weft_conns", &table.connections));
+            maps.push(bundle.add_map("weft_control", &table.control));
+            let code = &relocate(table.export.code, &maps, config);
+            bundle.add_program("weft_export", &ProgramSpec { code, ..table.export });
+        }
         for (name, program) in [
             ("weft_take", objects.forward),
             ("weft_learn", objects.learn_pod),
             ("weft_learn", objects.learn_tunnel),
         ] {
-            let code = &relocate(program.code, maps, config);
+            let code = &relocate(program.code, &maps, config);
             bundle.add_program(name, &ProgramSpec { code, ..program });
         }
         families.extend(config.uplink.map(|device| (objects, maps, device)));
@@ -83,17 +108,16 @@ pub fn build_bundle(config: Config) -> Vec<u8> {
             ("weft_outer", objects.learn_outer, TcxHook::Egress),
             ("weft_decap", objects.decapsulate, TcxHook::Ingress),
         ] {
-            let code = &relocate(program.code, maps, config);
+            let code = &relocate(program.code, &maps, config);
             bundle.add_tcx_program(name, &ProgramSpec { code, ..program }, device, hook);
         }
     }
-    bundle.finish(BTF)
+    bundle.finish(btf)
 }
 
 /// Patches map indexes and the constants of `config` into eBPF code, replacing the placeholders
-/// from `build.rs`. `maps` has the [`Bundle`] indexes of the shared state, the flow table and the
-/// per-CPU records.
-fn relocate(code: &[[u8; 8]], maps: [u32; 3], config: Config) -> Vec<[u8; 8]> {
+/// from `build.rs`. `maps` has the [`Bundle`] indexes of the maps, in the order of its `SYMBOLS`.
+fn relocate(code: &[[u8; 8]], maps: &[u32], config: Config) -> Vec<[u8; 8]> {
     /// A jump to the next instruction, which the verifier removes.
     const NOP: [u8; 8] = [0x05, 0, 0, 0, 0, 0, 0, 0];
     let mut code = code.to_vec();

@@ -138,6 +138,8 @@ pub struct Config {
     pub forward_accept: bool,
     /// Established flows between pods skip the host's network stack.
     pub fast_path: bool,
+    /// New connections between pods skip it too.
+    pub first_packet: bool,
     /// Traffic that leaves the pod CIDR is masqueraded (SNAT to the node's address).
     pub masquerade: bool,
     /// Destinations that see the pod's own address even though `masquerade` is on.
@@ -352,6 +354,21 @@ pub const TAKEOVER: [(&str, Takeover); 5] = [
 ];
 const SWITCH: [(&str, bool); 2] = [("0", false), ("1", true)];
 const AUTO: [(&str, bool); 2] = [("off", false), ("auto", true)];
+const FAST_PATH_MODES: [(&str, FastPathMode); 3] = [
+    ("off", FastPathMode::Off),
+    ("auto", FastPathMode::Auto),
+    ("first-packet", FastPathMode::FirstPacket),
+];
+
+/// The value of `FAST_PATH`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FastPathMode {
+    Off,
+    Auto,
+    FirstPacket,
+}
+
+impl shown::Shown for FastPathMode {}
 
 fn read_config(r: &mut Reader<'_>) -> Config {
     let loopback = SocketAddr::from(([127, 0, 0, 1], weft_proto::names::VXLAN_PORT));
@@ -385,6 +402,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
     let vxlan_port = r.get("VXLAN_PORT", weft_proto::names::VXLAN_PORT, |text| {
         value::distinct_port(text, &[probes, mesh])
     });
+    let fast_path = r.keyword("FAST_PATH", FAST_PATH_MODES);
     let direct_routing = r.keyword("DIRECT_ROUTING", SWITCH);
     // A detour consists of tunnels, and reverse path filtering drops tunneled packets from a node
     // that is routed directly.
@@ -449,7 +467,8 @@ fn read_config(r: &mut Reader<'_>) -> Config {
                 .and_then(|n| usize::try_from(n).map_err(|_| String::new()))
         }),
         forward_accept: r.keyword("FORWARD_ACCEPT", AUTO),
-        fast_path: r.keyword("FAST_PATH", AUTO),
+        fast_path: fast_path != FastPathMode::Off,
+        first_packet: fast_path == FastPathMode::FirstPacket,
         masquerade: r.keyword("MASQUERADE", [("on", true), ("off", false)]),
         no_masquerade_cidrs: r.get("NO_MASQUERADE_CIDRS", Vec::new(), value::destination_cidrs),
         masquerade_keeps_ports: r.keyword("MASQUERADE_PORTS", [("random", false), ("keep", true)]),

@@ -167,9 +167,11 @@ pub const VARS: &[Var] = &[
         .example("off")
         .help("auto: if the iptables FORWARD chain drops by default, maintain rules in it that \
              accept pod traffic"),
-    Var::new("FAST_PATH", "auto", "auto or off").words(AUTO)
+    Var::new("FAST_PATH", "auto", "auto, first-packet or off")
+        .words(&["auto", "off", "first-packet"])
         .example("off")
-        .help("auto: use eBPF to bypass the host's network stack for busy connections between pods"),
+        .help("auto: use eBPF to bypass the host's network stack for busy connections between pods; \
+             first-packet: also for new ones"),
     Var::new("MASQUERADE", "on", "on or off").words(&["on", "off"])
         .example("off")
         .help("SNAT traffic that leaves the pod CIDR to the node's address; off: your network must route the pod CIDR"),

@@ -210,6 +210,8 @@ impl Driver {
         // have to be reloaded as soon as the first intent arrives.
         let mut own = driver.cache.observed.addrs.keys().map(|(_, net)| net.addr());
         let ipv6 = own.any(|own| matches!(own, IpAddr::V6(own) if !own.is_unicast_link_local()));
+        let Sockets { kernel, nft, .. } = &mut driver.sockets;
+        driver.fast_path.prepare(&driver.config, &driver.cache.observed, &mut kernel.raw, nft);
         driver.fast_path.load(&driver.config, &driver.cache.observed, ipv6);
         // A previous agent's programs use flow entries that this agent cannot invalidate, so
         // replace or remove them before anything changes.
@@ -456,6 +458,7 @@ impl Driver {
         let intent = self.target.intent.clone().unwrap_or_default();
         self.fast_path.load(&self.config, &self.cache.observed, has_v6(&intent));
         self.config.fast_path = self.fast_path.needs_rules();
+        self.config.handover_queue = self.fast_path.handover_queue();
         let ipv6 = intent.peers.values().any(|peer| peer.underlay.is_ipv6());
         let (mut facts, mut mtu) = node_facts(&self.config, &self.cache.observed, ipv6);
         // A VPN recreates its interface when it restarts. Pods that start meanwhile keep their MTU

@@ -57,6 +57,7 @@ pub use cleanup::{HostAddress, cleanup, global_addresses, list_attachments, over
 pub use error::{DataplaneError, netlink_error};
 pub use fastpath::{FlowBytes, Flows};
 pub use firewall::egress::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
+pub use firewall::first_packet::{FIRST_REQUEST_PRIORITY, SELECTION_CHAIN_PRIORITY};
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use handle::{Dataplane, DataplaneHandle};
 pub use hints::RETRY_HINT;
@@ -101,6 +102,10 @@ pub struct DataplaneConfig {
     pub serves_services: bool,
     /// Lets packets of busy pod-to-pod connections bypass the host's network stack.
     pub fast_path: bool,
+    /// Lets new connections bypass it too, if this node allows that.
+    pub first_packet: bool,
+    /// How the rules for `first_packet` queue packets. The data plane detects this itself.
+    pub handover_queue: Option<weft_netlink::nft::queue::QueueExpression>,
     /// Uses lightweight tunnels (`CONFIG_LWTUNNEL`) if the kernel supports them.
     pub lightweight: bool,
     /// Masquerades traffic that leaves the pod CIDR.
@@ -133,6 +138,8 @@ impl DataplaneConfig {
             enforces_policy: true,
             serves_services: false,
             fast_path: false,
+            first_packet: false,
+            handover_queue: None,
             lightweight: true,
             masquerade: true,
             no_masquerade_cidrs: Vec::new(),

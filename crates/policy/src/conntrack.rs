@@ -159,6 +159,10 @@ fn run(
             continue;
         }
         let pause = bypass.pause();
+        bypass.hand_over(&|entry| {
+            let ends = [entry.original.source.ip(), entry.reply.source.ip()];
+            ends.iter().any(|ip| request.changed.contains(ip) || request.gone.contains(ip))
+        });
         let mut pending_reset = None;
         let result = scan_and_delete(&request, filter_denied, &mut pending_reset);
         drop(pause);

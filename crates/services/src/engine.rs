@@ -12,6 +12,7 @@ use weft_host::lock;
 use weft_host::machine::now_ms;
 use weft_kube::proxy::NodePortSettings;
 use weft_kube::watch::Update;
+use weft_netlink::bypass::Bypass;
 use weft_netlink::events::{Events, Source};
 use weft_netlink::nft::batch::is_for_table;
 use weft_netlink::socket::NetlinkError;
@@ -89,6 +90,7 @@ impl Engine {
         node: LocalNode,
         pod_cidrs: Vec<IpNet>,
         published: Published,
+        fast_path: Arc<dyn Bypass>,
     ) -> Result<Self, NetlinkError> {
         let (events, mut writer) = (Events::open(Source::Nftables)?, TableWriter::open()?);
         let is_installed = writer.is_installed()?;
@@ -100,7 +102,7 @@ impl Engine {
             kube_proxy_node_ports: None,
             writer,
             events,
-            cleaner: Cleaner::spawn(published.table.clone())?,
+            cleaner: Cleaner::spawn(published.table.clone(), fast_path)?,
             published,
             kernel: if is_installed {
                 KernelState::Adopted
@@ -324,8 +326,11 @@ impl Engine {
         if !settings.localhost_node_ports {
             sysctls::restore_route_localnet(&self.config.run_dir)?;
         }
-        self.writer
-            .finish_rebuild(&settings, [self.config.vxlan_port, self.config.encryption_port])?;
+        self.writer.finish_rebuild(
+            &settings,
+            [self.config.vxlan_port, self.config.encryption_port],
+            self.config.first_packet,
+        )?;
         if settings.localhost_node_ports {
             sysctls::enable_route_localnet(&self.config.run_dir)?;
         }

@@ -7,8 +7,9 @@ use std::sync::Mutex;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_host::lock;
 use weft_host::text::matches_name_prefix;
+use weft_netlink::bypass::Bypass;
 use weft_netlink::conntrack::uapi::{IPS_DST_NAT, TCP_CONNTRACK_ESTABLISHED};
-use weft_netlink::conntrack::{self, Filter};
+use weft_netlink::conntrack::{self, Entry, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::api::services::*;
 
@@ -19,7 +20,11 @@ use crate::table::Table;
 type Connections = BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>;
 
 /// Lists the Services that have the address `filter`, or whose name starts with it.
-pub(crate) fn list(table: &Mutex<Table>, filter: &str) -> Result<ServiceList, NetlinkError> {
+pub(crate) fn list(
+    table: &Mutex<Table>,
+    fast_path: &dyn Bypass,
+    filter: &str,
+) -> Result<ServiceList, NetlinkError> {
     let address = filter.parse().ok();
     let mut services = Vec::from_iter(lock(table).services().cloned());
     services.retain(|service| {
@@ -29,7 +34,7 @@ pub(crate) fn list(table: &Mutex<Table>, filter: &str) -> Result<ServiceList, Ne
     });
     let truncated = services.len() > MAX_LISTED_SERVICES;
     services.truncate(MAX_LISTED_SERVICES);
-    let mut connections = count_connections(table)?;
+    let mut connections = count_connections(table, fast_path)?;
     let table = lock(table);
     let problems = table.problems();
     let services = services.iter().map(|service| {
@@ -48,11 +53,14 @@ pub(crate) fn list(table: &Mutex<Table>, filter: &str) -> Result<ServiceList, Ne
     Ok(ServiceList { services: services.collect(), truncated })
 }
 
-fn count_connections(table: &Mutex<Table>) -> Result<Connections, NetlinkError> {
+fn count_connections(
+    table: &Mutex<Table>,
+    fast_path: &dyn Bypass,
+) -> Result<Connections, NetlinkError> {
     let local = NetlinkSocket::open(NETLINK_ROUTE)?.retry_or_accept(conntrack::local_addresses)?;
     let mut connections = Connections::new();
     let translated = Filter::Status { mask: IPS_DST_NAT, value: IPS_DST_NAT };
-    conntrack::dump(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, translated, |entry| {
+    let mut count = |entry: &Entry| {
         let is_open = entry.tcp.is_none_or(|tcp| tcp.state == TCP_CONNTRACK_ESTABLISHED);
         let table = lock(table);
         let owner =
@@ -61,7 +69,9 @@ fn count_connections(table: &Mutex<Table>) -> Result<Connections, NetlinkError> 
             let by_endpoint = connections.entry(claim.port().cluster_ip).or_default();
             *by_endpoint.entry(entry.reply.source).or_default() += 1;
         }
-    })?;
+    };
+    fast_path.for_each_connection(&mut count);
+    conntrack::dump(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, translated, count)?;
     Ok(connections)
 }
 

@@ -18,6 +18,7 @@ use weft_host::{lock, machine};
 use weft_kube::Kube;
 use weft_kube::events::Emitter;
 use weft_kube::problem_events::publish_problems;
+use weft_netlink::bypass::Bypass;
 use weft_proto::api::Condition;
 use weft_proto::api::services::{SERVICE_PROXY_OFF, ServiceList, ServiceProxyStatus};
 
@@ -42,12 +43,15 @@ pub struct ServiceProxyInputs {
     pub consensus: ConsensusHandle,
     /// This node's addresses, which are used if its Node has none.
     pub underlay: Vec<IpAddr>,
+    /// The fast path, which may have connections to Services that conntrack lacks.
+    pub fast_path: Arc<dyn Bypass>,
 }
 
 /// The running service proxy.
 pub struct ServiceProxy {
     state: Published,
     cache: Arc<CacheWriter>,
+    fast_path: Arc<dyn Bypass>,
     /// False once kube-proxy has taken over.
     is_active: AtomicBool,
     /// Allows one listing at a time, because each reads the conntrack table.
@@ -60,7 +64,7 @@ impl ServiceProxy {
         inputs: ServiceProxyInputs,
         tasks: &mut PendingTasks,
     ) -> Result<Option<Arc<Self>>> {
-        let ServiceProxyInputs { config, kubernetes, consensus, underlay } = inputs;
+        let ServiceProxyInputs { config, kubernetes, consensus, underlay, fast_path } = inputs;
         let kubernetes = kubernetes.filter(|_| config.service_proxy != ServiceProxyMode::ForceOff);
         let Some((kube, events)) = kubernetes else { return remove(&config).map(|_| None) };
         if !must_serve(&config)? {
@@ -72,6 +76,7 @@ impl ServiceProxy {
         let proxy = Arc::new(Self {
             state: state.clone(),
             cache: Arc::new(cache),
+            fast_path: fast_path.clone(),
             is_active: AtomicBool::new(true),
             listing_permit: Arc::new(Semaphore::new(1)),
         });
@@ -81,7 +86,7 @@ impl ServiceProxy {
             ..LocalNode::default()
         };
         let pod_cidrs = [consensus.ledger().ranges(), &config.ranges].concat();
-        let engine = Engine::open(config.clone(), node, pod_cidrs, state.clone());
+        let engine = Engine::open(config.clone(), node, pod_cidrs, state.clone(), fast_path);
         let (inputs, mut exited) = spawn_engine(engine.context("cannot start the service proxy")?)?;
         let monitor = KubeProxyMonitor::open(config.clone(), state.clone(), inputs.clone())?;
         let (members, this) = (consensus.clone(), proxy.clone());
@@ -162,10 +167,12 @@ impl ServiceBackend for ServiceProxy {
         Box::pin(async move {
             let off = || BackendError::NotFound(SERVICE_PROXY_OFF.to_owned());
             let table = self.active_state().ok_or_else(off)?.table.clone();
+            let fast_path = self.fast_path.clone();
             let permit = self.listing_permit.clone().acquire_owned().await;
             let listed = machine::blocking(move || {
                 let _permit = permit;
-                listing::list(&table, &filter).map_err(|it| format!("cannot read conntrack: {it}"))
+                listing::list(&table, &*fast_path, &filter)
+                    .map_err(|it| format!("cannot read conntrack: {it}"))
             });
             listed.await.unwrap_or_else(|it| Err(it.to_string())).map_err(BackendError::Internal)
         })

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_host::lock;
+use weft_netlink::bypass::Bypass;
 use weft_netlink::codec::attr;
 use weft_netlink::conntrack::uapi::{IPS_DST_NAT, IPS_SEEN_REPLY};
 use weft_netlink::conntrack::{self, Entry, Filter};
@@ -78,12 +79,16 @@ pub(crate) struct Cleaner {
 }
 
 impl Cleaner {
-    pub(crate) fn spawn(table: Arc<Mutex<Table>>) -> Result<Self, NetlinkError> {
+    pub(crate) fn spawn(
+        table: Arc<Mutex<Table>>,
+        fast_path: Arc<dyn Bypass>,
+    ) -> Result<Self, NetlinkError> {
         let (mut netfilter, mut route) =
             (NetlinkSocket::open(NETLINK_NETFILTER)?, NetlinkSocket::open(NETLINK_ROUTE)?);
         let shared = table.clone();
         let conntrack = spawn_worker("services-ct", move |request| {
-            clean_conntrack(&mut netfilter, &mut route, &shared, request).map(|()| true)
+            clean_conntrack(&mut netfilter, &mut route, &*fast_path, &shared, request)
+                .map(|()| true)
         })?;
         let mut writer = TableWriter::open()?;
         let port = writer.socket.port();
@@ -140,10 +145,13 @@ fn spawn_worker(
 fn clean_conntrack(
     netfilter: &mut NetlinkSocket,
     route: &mut NetlinkSocket,
+    fast_path: &dyn Bypass,
     table: &Mutex<Table>,
     request: &CleanupRequest,
 ) -> Result<(), NetlinkError> {
     let local = route.retry_or_accept(conntrack::local_addresses)?;
+    fast_path.invalidate();
+    fast_path.hand_over(&|entry| request.is_stale(entry, &lock(table), &local));
     let mut stale = Vec::new();
     conntrack::dump(netfilter, Filter::All, |entry| {
         stale.extend(request.is_stale(entry, &lock(table), &local).then(|| entry.key()));

@@ -271,7 +271,7 @@ fn incremental_updates_equal_a_fresh_start_and_the_kernel_accepts_them() {
     let (mut rng, mut table) = (StdRng::seed_from_u64(36), Table::default());
     let (mut writer, mut elements) = (ns.run(TableWriter::open).unwrap(), BTreeMap::new());
     writer.begin_rebuild().unwrap();
-    writer.finish_rebuild(&table.settings, [6784, 6786]).unwrap();
+    writer.finish_rebuild(&table.settings, [6784, 6786], false).unwrap();
     for round in 0..1000 {
         let mut delta = Delta::default();
         for _ in 0..rng.random_range(1..4) {

@@ -31,6 +31,7 @@ pub(crate) const CONFIG: Config = Config {
     tunnel_ttl: 77,
     learn_priority: 0x1a2b_0000,
     redirect_peer: true,
+    first_packet: false,
 };
 
 /// Types of the parts of a bundle, and the flag that makes a part optional.

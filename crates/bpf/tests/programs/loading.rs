@@ -77,3 +77,16 @@ fn the_programs_load_on_linux_5_11_and_later() {
         }
     });
 }
+
+#[test]
+fn the_first_packet_programs_load_on_linux_6_1_and_their_maps_fit_in_16_mib() {
+    let bundle = build_bundle(Config { first_packet: true, ..CONFIG });
+    let maps = attrs(&bundle).filter(|(kind, _)| *kind == PART_MAP);
+    let bytes: u32 = maps.map(|(_, it)| u32_at(it, 8).unwrap() * u32_at(it, 12).unwrap()).sum();
+    assert!(bytes <= 16 << 20, "{bytes} bytes");
+    in_namespace(|| {
+        let (outcome, kernel) = (load(&bundle), kernel_version());
+        let (count, log) = (outcome.fds.map_or(0, |fds| fds.len()), outcome.verifier_log);
+        assert!(count == 25 || count == 18 && kernel < [6, 6] || kernel < [6, 1], "{count}: {log}");
+    });
+}

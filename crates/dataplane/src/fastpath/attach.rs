@@ -7,19 +7,19 @@ use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
 use weft_proto::settings::EncryptionMode;
 
-use super::loading::{Side, Slots};
 use super::slow_path::{SlowPathDevices, SlowPathReason};
 use crate::model::{Link, LinkKind, Mac, Observed};
 use crate::netlink::send_all;
 use crate::{DataplaneConfig, facts};
 use weft_netlink::codec::{Writer, attr_u32};
+use weft_netlink::request::Request;
 use weft_netlink::route::{self, TcObject};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::uapi::*;
 
 /// The tc parents of the `clsact` qdisc's two filter lists.
 const CLSACT_INGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_INGRESS;
-const CLSACT_EGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_EGRESS;
+pub(super) const CLSACT_EGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_EGRESS;
 /// The tc priority of weft's IPv4 filters. The IPv6 filters use the next one.
 const FILTER_PRIORITY: u32 = 6784;
 /// The family and tc parent of each of weft's four filters on a device.
@@ -29,6 +29,18 @@ const SLOTS: [(Family, u32); 4] = [
     (Family::V6, CLSACT_INGRESS),
     (Family::V6, CLSACT_EGRESS),
 ];
+
+/// One value per filter: IPv4 ingress, IPv4 egress, IPv6 ingress, IPv6 egress.
+pub(super) type Slots<T> = [Option<T>; 4];
+
+/// The kind of egress device on which an eBPF program adds flows to the fast path's flow table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Side {
+    /// A pod's host-side veth.
+    Pod,
+    /// The VXLAN device.
+    Tunnel,
+}
 
 /// The qdiscs and filters of a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -184,15 +196,7 @@ pub(super) fn attach(
         all.reverse();
     }
     let request = |&((family, parent), program): &((Family, u32), Option<i32>)| {
-        let filter =
-            |kind| route::tc(kind, device, 1, parent, filter_info(family)).attr(TCA_KIND, "bpf");
-        let Some(program) = program else { return filter(RTM_DELTFILTER) };
-        let options = |w: &mut Writer| {
-            w.attr_u32(TCA_BPF_FD, program.cast_unsigned());
-            w.attr_str(TCA_BPF_NAME, "weft");
-            w.attr_u32(TCA_BPF_FLAGS, TCA_BPF_FLAG_ACT_DIRECT);
-        };
-        filter(RTM_NEWTFILTER).with(|w| w.nest(TCA_OPTIONS, options)).flags(NLM_F_CREATE)
+        filter_request(device, parent, filter_info(family), program)
     };
     let results = send_all(route, &all.iter().map(request).collect::<Vec<_>>());
     let gone = [nix::libc::ENOENT, nix::libc::ENODEV, nix::libc::EINVAL];
@@ -204,4 +208,16 @@ pub(super) fn attach(
 /// Removes weft's filters from a device, if it has any.
 pub(super) fn detach(route: &mut NetlinkSocket, device: u32) -> Result<(), NetlinkError> {
     attach(route, device, [None; 4])
+}
+
+/// Returns the request that sets the program of a filter, or removes the filter.
+pub(super) fn filter_request(device: u32, parent: u32, info: u32, program: Option<i32>) -> Request {
+    let filter = |kind| route::tc(kind, device, 1, parent, info).attr(TCA_KIND, "bpf");
+    let Some(program) = program else { return filter(RTM_DELTFILTER) };
+    let options = |w: &mut Writer| {
+        w.attr_u32(TCA_BPF_FD, program.cast_unsigned());
+        w.attr_str(TCA_BPF_NAME, "weft");
+        w.attr_u32(TCA_BPF_FLAGS, TCA_BPF_FLAG_ACT_DIRECT);
+    };
+    filter(RTM_NEWTFILTER).with(|w| w.nest(TCA_OPTIONS, options)).flags(NLM_F_CREATE)
 }

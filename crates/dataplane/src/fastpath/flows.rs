@@ -12,7 +12,11 @@ use weft_bpf::layout::{Layout, StateField, TABLE_ENTRIES, UDP_BIT, nanoseconds};
 use weft_host::lock;
 use weft_netlink::bypass;
 use weft_netlink::codec::{ip, u32_at};
+use weft_netlink::conntrack::Entry;
 use weft_netlink::uapi::IPPROTO_UDP;
+
+use super::attach::Change;
+use super::handover::{Connections, export};
 
 /// Time after a configuration change during which the fast path learns no flows, because packets
 /// that are in flight in the kernel were handled under the old configuration.
@@ -36,6 +40,7 @@ pub(super) type FlowTable = (Layout, OwnedFd);
 struct Inner {
     state: Option<MappedArray>,
     tables: Arc<[FlowTable]>,
+    connections: Option<Arc<Connections>>,
     pauses: usize,
     /// The MTU of the tunnel. It is 0 until known, so no packet fits.
     mtu: u32,
@@ -66,11 +71,50 @@ pub type FlowBytes = HashMap<(u8, SocketAddr, SocketAddr), u64>;
 
 impl Flows {
     /// Switches to the maps of newly loaded programs, and disables the previous programs.
-    pub(super) fn replace(&self, state: Option<MappedArray>, tables: Vec<FlowTable>) {
+    pub(super) fn replace(
+        &self,
+        state: Option<MappedArray>,
+        tables: Vec<FlowTable>,
+        connections: Option<Connections>,
+    ) {
+        self.retire_connections();
         let mut inner = lock(&self.inner);
         inner.set(StateField::ValidUntil, 0);
         (inner.state, inner.tables) = (state, tables.into());
+        inner.connections = connections.map(Arc::new);
         inner.invalidate();
+    }
+
+    /// Returns the connection tables, if `FAST_PATH=first-packet` is in effect.
+    pub(super) fn connections(&self) -> Option<Arc<Connections>> {
+        lock(&self.inner).connections.clone()
+    }
+
+    /// Hands all connections over to conntrack, and stops using the connection tables. Call this
+    /// before the agent exits, because the next one may be of a release that cannot read them.
+    pub fn retire_connections(&self) {
+        let Some(connections) = self.connections() else { return };
+        let _pause = self.pause();
+        connections.hand_over_selected(&|_| true);
+        connections.retire();
+        if let Err(error) = export::detach_from_bridge() {
+            tracing::debug!(%error, "fast path: cannot remove the export programs");
+        }
+    }
+
+    /// Prepares the connection tables for a change to a device's programs. Keep the result until the
+    /// change is done.
+    pub(super) fn prepare_filter_change(&self, change: Change) -> Option<PauseGuard<'_>> {
+        let connections = self.connections()?;
+        if change == Change::Detach {
+            let pause = self.pause();
+            connections.hand_over_selected(&|_| true);
+            return Some(pause);
+        }
+        connections.with_admission(|it| {
+            (it.is_attached, it.attach_generation) = (false, it.attach_generation + 1);
+        });
+        None
     }
 
     /// Invalidates all learned flows, so that they take the slow path again.
@@ -114,6 +158,7 @@ impl Flows {
         let mut inner = lock(&self.inner);
         inner.pauses += 1;
         inner.invalidate();
+
         PauseGuard(self)
     }
 
@@ -154,6 +199,18 @@ fn parse_byte_count(
 impl bypass::Bypass for Flows {
     fn pause(&self) -> Box<dyn Send + '_> {
         Box::new(Self::pause(self))
+    }
+
+    fn invalidate(&self) {
+        Self::invalidate(self);
+    }
+
+    fn hand_over(&self, select: &dyn Fn(&Entry) -> bool) {
+        self.connections().inspect(|it| it.hand_over_selected(select));
+    }
+
+    fn for_each_connection(&self, each: &mut dyn FnMut(&Entry)) {
+        self.connections().inspect(|it| it.for_each(each));
     }
 }
 

@@ -9,24 +9,15 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 
 use nix::libc::{EACCES, EINVAL, ENOSYS, EPERM};
+use weft_bpf::connections::ConnectionTable;
 use weft_bpf::layout::{Layout, STATE_SIZE};
 use weft_bpf::{Config, LoadOutcome, MappedArray, Program, build_bundle, delegation};
 use weft_host::{files, linux};
 use weft_proto::names::{BPF_REQUEST_FILE, BPF_SOCKET_FILE};
 
+use super::attach::{Side, Slots};
 use super::flows::Flows;
-
-/// One value per filter: IPv4 ingress, IPv4 egress, IPv6 ingress, IPv6 egress.
-pub(super) type Slots<T> = [Option<T>; 4];
-
-/// The kind of egress device on which an eBPF program adds flows to the fast path's flow table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Side {
-    /// A pod's host-side veth.
-    Pod,
-    /// The VXLAN device.
-    Tunnel,
-}
+use super::handover::Connections;
 
 /// The loaded eBPF programs of the fast path.
 pub(super) struct Programs {
@@ -35,6 +26,8 @@ pub(super) struct Programs {
     families: Vec<[Program; 3]>,
     /// The programs and tcx links on the uplink, which stay attached while these are open.
     uplink_fds: Vec<OwnedFd>,
+    /// For each family: the program that exports its connection table, if it has one.
+    pub(super) exporters: Vec<OwnedFd>,
 }
 
 impl Programs {
@@ -49,17 +42,23 @@ impl Programs {
         };
         let state = MappedArray::new(&next()?, STATE_SIZE)?;
         let (mut tables, mut programs) = (Vec::new(), Vec::new());
-        for layout in config.families().map(Layout::of) {
-            tables.push((layout, next()?));
+        let (mut connections, mut exporters) = (Vec::new(), Vec::new());
+        for family in config.families() {
+            tables.push((Layout::of(family), next()?));
             let _arrival = next()?;
+            if config.first_packet {
+                connections.push(ConnectionTable::new(family, &next()?, &next()?)?);
+                exporters.push(next()?);
+            }
             programs.push([
                 Program::from_fd(next()?)?,
                 Program::from_fd(next()?)?,
                 Program::from_fd(next()?)?,
             ]);
         }
-        flows.replace(Some(state), tables);
-        Ok(Self { families: programs, uplink_fds: loaded.collect() })
+        let connections = config.first_packet.then(|| Connections::new(connections)).transpose()?;
+        flows.replace(Some(state), tables, connections);
+        Ok(Self { families: programs, uplink_fds: loaded.collect(), exporters })
     }
 
     /// Returns whether all programs for the uplink are attached.

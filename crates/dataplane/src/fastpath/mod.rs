@@ -7,7 +7,9 @@
 
 mod attach;
 mod conntrack_timeouts;
+mod first_packet;
 mod flows;
+mod handover;
 mod loading;
 mod slow_path;
 #[cfg(test)]
@@ -23,16 +25,19 @@ use weft_bpf::layout;
 use weft_host::collections::CollectTree;
 use weft_host::linux;
 use weft_host::rate_limit::LogDedup;
+use weft_netlink::nft::queue::QueueExpression;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::names::VXLAN;
 
-use self::attach::{Change, TcState};
+use self::attach::{Change, Side, TcState};
 use self::conntrack_timeouts::TimeoutCorrector;
+use self::first_packet::FirstPacket;
 pub use self::flows::{FlowBytes, Flows};
-use self::loading::{LoadState, Programs, Side};
+use self::loading::{LoadState, Programs};
 use self::slow_path::{ObserverDetector, SlowPathDevices};
 use crate::DataplaneConfig;
 use crate::firewall::fast_path::{LEARN_PRIORITY, is_supported};
+use crate::firewall::first_packet::HANDOVER_QUEUE;
 use crate::model::Observed;
 use crate::netlink::add_clsact_qdisc;
 use crate::tunnels::TUNNEL_TTL;
@@ -60,6 +65,7 @@ pub(crate) struct FastPath {
     observed_devices: SlowPathDevices,
     corrector: TimeoutCorrector,
     filters: FilterStatus,
+    first_packet: FirstPacket,
 }
 
 /// The status of the tc filters that attach the programs to devices.
@@ -117,7 +123,29 @@ impl FastPath {
             observed_devices: SlowPathDevices::new(),
             corrector: TimeoutCorrector::default(),
             filters: FilterStatus::default(),
+            first_packet: FirstPacket::default(),
         }
+    }
+
+    /// Recovers the previous agent's connections, and starts `FAST_PATH=first-packet` if it is set.
+    /// Call this once, before [`Self::load`].
+    pub(crate) fn prepare(
+        &mut self,
+        config: &DataplaneConfig,
+        observed: &Observed,
+        route: &mut NetlinkSocket,
+        nft: &mut NetlinkSocket,
+    ) {
+        first_packet::recover(observed, route);
+        if self.enabled && config.first_packet {
+            self.first_packet = FirstPacket::start(config, &self.flows, nft);
+            self.observers.own_queue = self.first_packet.queue.map(|_| HANDOVER_QUEUE);
+        }
+    }
+
+    /// Returns how the rules for `FAST_PATH=first-packet` queue packets, if they are needed.
+    pub(crate) fn handover_queue(&self) -> Option<QueueExpression> {
+        self.first_packet.queue.filter(|_| self.needs_rules())
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -143,9 +171,10 @@ impl FastPath {
             tunnel_ttl: TUNNEL_TTL,
             learn_priority: LEARN_PRIORITY,
             redirect_peer: self.redirect_peer,
+            first_packet: self.first_packet.queue.is_some(),
         };
         if self.enabled && self.program_config.replace(desired) != Some(desired) {
-            self.flows.replace(None, Vec::new());
+            self.flows.replace(None, Vec::new(), None);
             self.load_state = LoadState::start(desired, self.run_dir.as_deref(), &self.flows);
             self.filters.in_sync = false;
         }
@@ -197,9 +226,13 @@ impl FastPath {
             self.filters.in_sync = false;
         }
         self.corrector.tick(&self.flows, now);
-        // While no flow uses the fast path, no observer can miss a packet.
+        // While no flow uses the fast path, no observer can miss a packet. With first packets on it,
+        // one that is detected only then would miss whole connections.
         let is_observed = !self.observed_devices.is_empty() || self.observers.tunnel_captured;
-        if is_observed || self.flows.learned_within(2 * layout::FLOW_TTL) {
+        if is_observed
+            || self.handover_queue().is_some()
+            || self.flows.learned_within(2 * layout::FLOW_TTL)
+        {
             let devices = self.observers.detect(nft, &observed.links, now);
             self.filters.in_sync &= devices == self.observed_devices;
             self.observed_devices = devices;
@@ -209,7 +242,7 @@ impl FastPath {
             self.reconcile(route, observed, skip_qdiscs);
         }
         self.refresh_shared_state(observed);
-        due
+        self.first_packet.refresh(&self.flows) || due
     }
 
     /// Attaches the eBPF programs wherever they are missing, and removes weft's stale tc filters.
@@ -220,6 +253,11 @@ impl FastPath {
         skip_qdiscs: bool,
     ) {
         let result = self.sync_tc_filters(route, observed, skip_qdiscs);
+        if let (Some(connections), LoadState::Loaded(programs)) =
+            (self.flows.connections(), &self.load_state)
+        {
+            self.first_packet.finish_attaching(&connections, &programs.exporters, observed, route);
+        }
         // After an error with programs loaded, wait for the next read of the kernel before
         // retrying.
         self.filters.in_sync = *result.as_ref().unwrap_or(&self.is_on());
@@ -270,6 +308,7 @@ impl FastPath {
                 }
                 added += 1;
             }
+            let _pause = self.flows.prepare_filter_change(change);
             match apply_change(route, programs, observed, index, change) {
                 // Learned flows may still redirect to this device.
                 Ok(()) if change == Change::Detach => self.flows.invalidate(),
@@ -290,15 +329,16 @@ impl FastPath {
     pub(crate) fn describe(&self) -> String {
         let FilterStatus { slow_pods, reasons, error, .. } = &self.filters;
         let reasons = reasons.iter().flat_map(|reason| [", due to ", reason]).collect::<String>();
+        let on = self.first_packet.describe();
         match (&self.load_state, error) {
             (LoadState::Off(why), _) => format!("off: {why}"),
             (LoadState::Requested(_), _) => {
                 "off until the runtime next calls the plugin".to_owned()
             }
-            (_, Some(error)) => format!("on, but {error}"),
-            _ if *slow_pods > 0 => format!("on (pods without it: {slow_pods}{reasons})"),
-            _ if !reasons.is_empty() => format!("on (not between nodes{reasons})"),
-            _ => "on".to_owned(),
+            (_, Some(error)) => format!("{on}, but {error}"),
+            _ if *slow_pods > 0 => format!("{on} (pods without it: {slow_pods}{reasons})"),
+            _ if !reasons.is_empty() => format!("{on} (not between nodes{reasons})"),
+            _ => on,
         }
     }
 }

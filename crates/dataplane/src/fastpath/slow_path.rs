@@ -49,6 +49,8 @@ pub(super) struct ObserverDetector {
     pub(super) rules_changed: bool,
     /// Whether a packet capture is running on the VXLAN device.
     pub(super) tunnel_captured: bool,
+    /// The netfilter queue that the agent itself reads.
+    pub(super) own_queue: Option<u16>,
 }
 
 impl ObserverDetector {
@@ -67,7 +69,7 @@ impl ObserverDetector {
                 RuleReferences::read(nft).map(|refs| self.rule_refs = refs).is_err();
         }
         let (captures, has_queue) =
-            (observers::captured_devices(), observers::has_nfqueue_reader());
+            (observers::captured_devices(), observers::has_nfqueue_reader(self.own_queue));
         self.tunnel_captured =
             links.get(VXLAN).is_some_and(|tunnel| captures.contains(&tunnel.index));
         let reason = |(name, link): (&String, &Link)| {

@@ -9,8 +9,8 @@ use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::names::{POD_GROUP, VXLAN, host_ifname};
 
 use super::FilterStatus;
-use super::attach::{Change, TcState, TcStates, candidates, plan_changes};
-use super::loading::{Side, Slots, describe_load_error, has_bpf_capability};
+use super::attach::{Change, Side, Slots, TcState, TcStates, candidates, plan_changes};
+use super::loading::{describe_load_error, has_bpf_capability};
 use super::slow_path::{SlowPathDevices, SlowPathReason};
 use crate::model::{Link, LinkKind};
 use crate::tests::pure;

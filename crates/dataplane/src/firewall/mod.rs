@@ -7,6 +7,7 @@
 mod anti_spoofing;
 pub(crate) mod egress;
 pub(crate) mod fast_path;
+pub(crate) mod first_packet;
 mod relay;
 pub(crate) mod ruleset;
 pub(crate) mod spec;

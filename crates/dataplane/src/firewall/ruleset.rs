@@ -10,10 +10,10 @@ use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ, POD_GROUP, VXLAN, WIREGUARD};
 
-use super::spec::{AddRule, ElementKey, Elements, RuleSpec, Ruleset, SETS, net};
+use super::spec::{AddRule, ChainSpec, ElementKey, Elements, RuleSpec, Ruleset, SETS, net};
 use crate::DataplaneConfig;
 use crate::desired::condition;
-use crate::firewall::{anti_spoofing, egress, fast_path, relay, traffic};
+use crate::firewall::{anti_spoofing, egress, fast_path, first_packet, relay, traffic};
 use crate::intent::{Intent, PodIntent};
 use weft_netlink::codec::ip;
 use weft_netlink::nft::expr::{REG, Rule, octets};
@@ -22,8 +22,6 @@ use weft_netlink::nft::types::{Chain, Hook, SetType};
 use weft_netlink::uapi::*;
 use weft_proto::settings::EncryptionMode;
 
-/// A chain's name and, for a base chain, its (type, hook, priority).
-type ChainSpec = (&'static str, Option<(&'static str, u32, i32)>);
 /// Priority that runs before defragmentation (-400). Otherwise a pod could send fragments with
 /// another pod's address to corrupt or extend that pod's packets.
 const PRIORITY_BEFORE_DEFRAG: i32 = NF_IP_PRI_RAW_BEFORE_DEFRAG;
@@ -90,7 +88,9 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
     let busy = params.config.fast_path.then_some(&(fast_path::CHAIN, None));
     let has_exemptions = !params.config.no_masquerade_cidrs.is_empty();
     let invalid = has_exemptions.then_some(&(egress::INVALID_CHAIN, None));
-    for (name, hook) in CHAINS.iter().chain(more).chain(busy).chain(invalid) {
+    let queue = params.config.handover_queue;
+    let first_packets = if queue.is_some() { first_packet::CHAINS } else { &[] };
+    for (name, hook) in CHAINS.iter().chain(more).chain(busy).chain(invalid).chain(first_packets) {
         let hook =
             hook.map(|(kind, hook, priority)| Hook { kind: kind.to_owned(), hook, priority });
         let chain = Chain { hook, rules: Vec::new() };
@@ -124,6 +124,9 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
         traffic::add_rules(params.config.vxlan_port, params.underlay, &mut add);
     }
     add_filter_rules(params, &mut add);
+    if let Some(queue) = queue {
+        first_packet::add_rules(queue, &mut add);
+    }
     if host_ports {
         add_host_port_rules(params.node_addresses, params.overlay, &mut add);
     }

@@ -25,6 +25,9 @@ impl RuleSpec {
     }
 }
 
+/// A chain's name and, for a base chain, its (type, hook, priority).
+pub(super) type ChainSpec = (&'static str, Option<(&'static str, u32, i32)>);
+
 /// Callback that appends a rule to a chain.
 pub(crate) type AddRule<'a> = dyn FnMut(&'static str, Rule) + 'a;
 

@@ -33,9 +33,11 @@ fn parse_packet_sockets(sockets: &str) -> BTreeSet<u32> {
 
 /// Returns whether a program, such as Suricata, reads from an NFQUEUE. Which packets it gets is
 /// unknown.
-pub(crate) fn has_nfqueue_reader() -> bool {
-    std::fs::read("/proc/thread-self/net/netfilter/nfnetlink_queue")
-        .is_ok_and(|all| !all.is_empty())
+pub(crate) fn has_nfqueue_reader(own_queue: Option<u16>) -> bool {
+    let is_foreign =
+        |line: &str| line.split_whitespace().next().and_then(|it| it.parse().ok()) != own_queue;
+    std::fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_queue")
+        .is_ok_and(|all| all.lines().any(is_foreign))
 }
 
 /// The single addresses and host-side pod veths that rules of other software mention.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use nix::libc::NETLINK_NETFILTER;
 use weft_dataplane::FlowBytes;
+use weft_netlink::bypass::Bypass;
 use weft_netlink::conntrack::uapi::{IPS_SEEN_REPLY, TCP_CONNTRACK_CLOSE, TCP_CONNTRACK_TIME_WAIT};
 use weft_netlink::conntrack::{self, Entry, Filter, Tuple};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
@@ -35,12 +36,15 @@ pub(super) struct Connection {
     pub(super) bytes: Option<[u64; 2]>,
 }
 
-/// Calls `each` for every conntrack entry in the calling thread's network namespace. The byte
-/// counts include the fast path's counters in `fast`. This function blocks.
+/// Calls `each` for every conntrack entry in the calling thread's network namespace, and for the
+/// connections that only `bypass` tracks. The byte counts include the fast path's counters in
+/// `fast`. This function blocks.
 pub(super) fn dump(
+    bypass: &dyn Bypass,
     fast: &FlowBytes,
     mut each: impl FnMut(&Connection),
 ) -> Result<(), NetlinkError> {
+    bypass.for_each_connection(&mut |entry| each(&to_connection(entry, &FlowBytes::new())));
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
     conntrack::dump(&mut netfilter, Filter::All, |entry| each(&to_connection(entry, fast)))
 }

@@ -151,9 +151,9 @@ fn take_snapshot(
     let (at, used) = (Instant::now(), thread_cpu_time());
     let mut builder =
         Builder::new(network, previous.map(|previous| &*previous.table), machine::now_ms());
-    let fast =
+    let bytes =
         fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
-    conntrack::dump(&fast, |connection| builder.add(connection))
+    conntrack::dump(fast, &bytes, |connection| builder.add(connection))
         .map_err(|why| format!("cannot read the conntrack table: {why}"))?;
     let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
     let interval =

@@ -15,9 +15,8 @@ pub use self::entry::{Entry, EntryKey, TcpInfo, Tuple};
 use self::entry::{write_source, write_tcp_flags};
 use self::uapi::*;
 use crate::codec::Writer;
-use crate::nft::batch::ignore_enoent;
 use crate::route::{self, Address};
-use crate::socket::{NetlinkError, NetlinkSocket};
+use crate::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use crate::uapi::{AF_UNSPEC, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, RTM_GETADDR};
 
 /// Maximum number of requests in one batch.
@@ -98,7 +97,7 @@ pub fn get(netfilter: &mut NetlinkSocket, tuple: Tuple) -> Result<Option<Entry>,
         tuple.write(w, CTA_TUPLE_ORIG);
     };
     let parse = |_, payload: &[u8]| found = payload.get(4..).and_then(Entry::parse);
-    ignore_enoent(netfilter.request(IPCTNL_MSG_CT_GET, query, parse))?;
+    ignore_errnos(netfilter.request(IPCTNL_MSG_CT_GET, query, parse), &[ENOENT])?;
     Ok(found)
 }
 
@@ -170,6 +169,16 @@ pub fn create(netfilter: &mut NetlinkSocket, entries: &[Entry]) -> Result<Outcom
 pub fn recreate(netfilter: &mut NetlinkSocket, entries: &[Entry]) -> Result<Outcome, NetlinkError> {
     let requests = entries.iter().map(|it| [Request::Delete(it.key()), Request::Create(it)]);
     send_all(netfilter, requests)
+}
+
+/// [Creates](create) entries in place of any that have one of their tuples. Tries all of them, and
+/// returns the first error.
+pub fn replace(netfilter: &mut NetlinkSocket, entries: &[Entry]) -> Result<(), NetlinkError> {
+    let keys = |entry: &Entry| {
+        [entry.original, entry.reply].map(|original| Entry { original, id: None, ..*entry }.key())
+    };
+    delete(netfilter, entries.iter().flat_map(keys))?;
+    create(netfilter, entries)?.first_error.map_or(Ok(()), Err)
 }
 
 enum Request<'a> {

@@ -18,12 +18,17 @@ pub const IPS_HELPER: u32 = 1 << 13;
 pub const IPS_OFFLOAD: u32 = 1 << 14;
 pub const IPS_HW_OFFLOAD: u32 = 1 << 15;
 
+pub const TCP_CONNTRACK_SYN_SENT: u8 = 1;
+pub const TCP_CONNTRACK_SYN_RECV: u8 = 2;
 pub const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 pub const TCP_CONNTRACK_FIN_WAIT: u8 = 4;
 pub const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
+pub const TCP_CONNTRACK_LAST_ACK: u8 = 6;
 pub const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
 pub const TCP_CONNTRACK_CLOSE: u8 = 8;
 
+pub const IP_CT_TCP_FLAG_WINDOW_SCALE: u8 = 0x01;
+pub const IP_CT_TCP_FLAG_CLOSE_INIT: u8 = 0x04;
 pub const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 pub const IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED: u8 = 0x10;
 pub const IP_CT_TCP_FLAG_MAXACK_SET: u8 = 0x20;

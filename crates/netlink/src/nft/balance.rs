@@ -30,7 +30,12 @@ impl Rule {
 
     /// Loads these bits of the packet's tc priority into [`REG`].
     pub fn load_priority_bits(self, bits: u32) -> Self {
-        self.meta(NFT_META_PRIORITY, REG).mask(REG, &bits.to_ne_bytes())
+        self.load_priority_bits_into(REG, bits)
+    }
+
+    /// Loads these bits of the packet's tc priority into `reg`.
+    pub fn load_priority_bits_into(self, reg: u32, bits: u32) -> Self {
+        self.meta(NFT_META_PRIORITY, reg).mask(reg, &bits.to_ne_bytes())
     }
 
     /// Matches if the packet's tc priority has any of these bits set.

@@ -1,5 +1,7 @@
 //! Expressions for a packet's conntrack entry: its packet count, status, mark and labels.
 
+use weft_proto::Family;
+
 use super::expr::{REG, Rule};
 use crate::conntrack::uapi::*;
 use crate::uapi::*;
@@ -21,6 +23,47 @@ impl Rule {
             w.attr_be32(1, REG);
             w.attr_be32(2, key);
         })
+    }
+
+    /// Loads the conntrack field `key` of the original or the reply direction into `reg`.
+    fn load_directed_ct(self, key: u32, reply: bool, reg: u32) -> Self {
+        self.expr("ct", |w| {
+            w.attr_be32(1, reg);
+            w.attr_be32(2, key);
+            w.attr_u8(3, reply.into());
+        })
+    }
+
+    /// Loads the connection's destination address before DNAT into `reg`.
+    pub fn load_original_daddr(self, family: Family, reg: u32) -> Self {
+        self.load_directed_ct(
+            if family.is_ipv6() { NFT_CT_DST_IP6 } else { NFT_CT_DST_IP },
+            false,
+            reg,
+        )
+    }
+
+    /// Loads the connection's destination port before DNAT into `reg`.
+    pub fn load_original_dport(self, reg: u32) -> Self {
+        self.load_directed_ct(NFT_CT_PROTO_DST, false, reg)
+    }
+
+    /// Matches the first packet in a connection's reply direction.
+    pub fn first_reply(self) -> Self {
+        self.load_directed_ct(NFT_CT_PKTS, true, REG)
+            .equals(REG, &1_u64.to_ne_bytes())
+            .in_direction(true)
+    }
+
+    /// Matches a connection that has no SNAT, helper or offload.
+    pub fn plain_or_dnat_connection(self) -> Self {
+        let mask = SPECIAL_STATUS_BITS | IPS_SRC_NAT;
+        self.load_ct(NFT_CT_STATUS).mask(REG, &mask.to_ne_bytes()).equals(REG, &[0; 4])
+    }
+
+    /// Matches a connection in the default conntrack zone.
+    pub fn in_default_zone(self) -> Self {
+        self.load_ct(NFT_CT_ZONE).equals(REG, &[0; 2])
     }
 
     /// Matches if the connection has had at least `min` packets, counting both directions.

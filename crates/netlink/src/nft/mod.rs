@@ -7,6 +7,7 @@ pub mod expr;
 pub mod fib;
 pub mod nat;
 pub mod ndp;
+pub mod queue;
 pub mod trace;
 pub mod tunnel;
 pub mod tuple;

@@ -129,6 +129,7 @@ pub(super) struct Driver {
     pub(super) config: PolicyConfig,
     pub(super) shared: Arc<Shared>,
     stop: bool,
+    bypass: Arc<dyn Bypass>,
     pub(crate) sockets: Sockets,
     pub(crate) inputs: PolicyInputs,
     pub(crate) rules: TableState,
@@ -162,6 +163,7 @@ impl Driver {
             config,
             shared,
             stop: false,
+            bypass: bypass.clone(),
             sockets: Sockets { wakeup, nft, events, log: None, log_error: None },
             inputs: PolicyInputs {
                 world: World::new(config.settings),
@@ -349,6 +351,7 @@ impl Driver {
     fn transact(&mut self, edit: &Edit) -> Result<(), NetlinkError> {
         let started_at = Instant::now();
         kernel::write(&mut self.sockets.nft, edit)?;
+        self.bypass.invalidate();
         let elapsed_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.rules.table.transactions += 1;
         self.rules.table.last_us = elapsed_us;

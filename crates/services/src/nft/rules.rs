@@ -14,7 +14,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_dataplane::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
+use weft_dataplane::{
+    FIRST_REQUEST_PRIORITY, FIRST_UNPRIVILEGED_PORT, SELECTION_CHAIN_PRIORITY, longest_free_range,
+};
 use weft_netlink::nft::expr::{REG, Rule, octets};
 use weft_netlink::nft::nat::PortSelection;
 use weft_netlink::nft::types::Hook;
@@ -121,6 +123,40 @@ impl RuleBuilder {
         chains.push(postrouting.with_hook("nat", NF_INET_POST_ROUTING, NF_IP_PRI_NAT_SRC));
         chains.extend(settings.localhost_node_ports.then(loopback_guard_chain));
         chains
+    }
+
+    /// Adds the rules through which `FAST_PATH=first-packet` learns Services. The first packet of a
+    /// connection leaves with its target as the tc priority. It may also arrive with the eBPF
+    /// program's choice: a target that has an endpoint's index in place of the pool size.
+    pub(crate) fn add_fast_path_rules(self, chains: &mut Vec<ChainSpec>) {
+        // A priority without `TARGET_FLAG` is not a pool, so the lookup fails for other packets.
+        let apply_choice = |family| {
+            self.dnat_by(
+                load_pool(family).load_priority_bits_into(REG + 1, POOL_SIZE_MASK),
+                Set::Endpoints,
+                family,
+            )
+        };
+        for chain in chains.iter_mut().filter(|chain| chain.name == "from-pod") {
+            chain.rules.splice(..0, Family::ALL.map(apply_choice));
+        }
+        let report_target = Family::ALL.map(|family| {
+            let protocol = REG + address_registers(family);
+            let selected = Rule::default()
+                .has_priority(FIRST_REQUEST_PRIORITY)
+                .was_dnat()
+                .iif_group(POD_GROUP)
+                .family(family);
+            let frontend = selected
+                .load_original_daddr(family, REG)
+                .load_l4proto(protocol)
+                .load_original_dport(protocol + 1);
+            frontend
+                .lookup(&self.set(Set::Addresses(Scope::Internal), family), REG, Some(REG))
+                .store_priority()
+        });
+        let chain = ChainSpec::new("first-packets", report_target);
+        chains.push(chain.with_hook("filter", NF_INET_POST_ROUTING, SELECTION_CHAIN_PRIORITY + 1));
     }
 
     /// Returns the two NAT chains of a hook: one before those of other software, and one after.

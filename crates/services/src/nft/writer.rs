@@ -98,9 +98,13 @@ impl TableWriter {
         &mut self,
         settings: &NodeSettings,
         tunnel_ports: [u16; 2],
+        first_packet: bool,
     ) -> Result<(), NetlinkError> {
         let mut obsolete = self.socket.retry_or_accept(|socket| read_chains(socket, TABLE))?;
-        let chains = self.rules.chains(settings, tunnel_ports);
+        let mut chains = self.rules.chains(settings, tunnel_ports);
+        if first_packet {
+            self.rules.add_fast_path_rules(&mut chains);
+        }
         let mut batch = Batch::new(&mut self.socket, TABLE);
         batch.add(NFT_MSG_DELRULE, 0, |_| {});
         for chain in &chains {

@@ -59,6 +59,34 @@ fn without_kube_proxy_and_switching_under_load() -> Result {
 
 #[test]
 #[ignore = "needs Kubernetes: make e2e"]
+fn with_the_fast_path_from_the_first_packet() -> Result {
+    let mut report = Report::new("Services with FAST_PATH=first-packet");
+    let cluster = report.required_step("a cluster without kube-proxy", || {
+        let cluster = KubeCluster::start_without_kube_proxy(3, &[weft::image()?])?;
+        let server = format!("https://{}", cluster.api(cluster.families()[0]));
+        let manifest = Manifest::load(cluster.kubectl())?.with_ranges(&cluster)?;
+        manifest
+            .env("SERVICE_PROXY", "on")?
+            .env("KUBE_APISERVER", &server)?
+            .env("FAST_PATH", "first-packet")?
+            .apply(cluster.kubectl())?;
+        cluster.wait_ready(CLUSTER_TIMEOUT)?;
+        workloads::apply(&cluster)?;
+        let pods = workloads::wait(&cluster)?.len();
+        wait_nodes(&cluster, "the fast path", |_, status| {
+            Ok(status.dataplane.fast_path.starts_with("on from the first packet"))
+        })?;
+        Ok((cluster, format!("{pods} pods")))
+    })?;
+    report.step("reachability", || reachability::verify_all(&cluster));
+    report.step("large transfers", || reachability::large_transfers(&cluster));
+    report.step("rolling update under load", || rolling_update(&cluster));
+    report.step("switch with kube-proxy", || switch(&cluster, "nftables"));
+    report.finish()
+}
+
+#[test]
+#[ignore = "needs Kubernetes: make e2e"]
 fn the_steps_of_the_manual_work_with_kubeadm() -> Result {
     let mut report = Report::new("Replacing kube-proxy with kubeadm");
     let cluster = report.required_step("a cluster with kube-proxy", || {

@@ -4,6 +4,7 @@
 mod cards;
 mod closing;
 mod differential;
+mod first_packet;
 mod marks;
 mod mtu;
 mod observers;
@@ -13,7 +14,7 @@ mod underlay;
 
 use std::fs::Permissions;
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -81,12 +82,16 @@ fn dial(pod: &Pod, to: SocketAddr) -> Result<TcpStream> {
 }
 
 fn dial_in(netns: &Netns, own: IpAddr, to: SocketAddr) -> Result<TcpStream> {
-    let IpAddr::V4(own) = own else { bail!("no IPv4 address") };
+    dial_from(netns, (own, CLIENT_PORT).into(), to)
+}
+
+fn dial_from(netns: &Netns, own: SocketAddr, to: SocketAddr) -> Result<TcpStream> {
+    let SocketAddr::V4(own) = own else { bail!("no IPv4 address") };
     let SocketAddr::V4(to) = to else { bail!("no IPv4 address") };
     let socket: OwnedFd = netns
         .run(|| socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None))??;
     setsockopt(&socket, sockopt::ReuseAddr, &true)?;
-    bind(socket.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(own, CLIENT_PORT)))?;
+    bind(socket.as_raw_fd(), &SockaddrIn::from(own))?;
     // Under `cargo test`, a child that another test has forked holds the previous socket until exec.
     let mut connected = Ok(());
     wait_until("the previous connection from this port to be closed", WAIT_TIMEOUT, || {

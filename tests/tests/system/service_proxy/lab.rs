@@ -15,32 +15,32 @@ use weft_tests::services::{endpoint, service, slice, wait_synced};
 use weft_tests::{ApiServer, Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 /// Timeout of a request that is repeated until it succeeds, or that is expected to be dropped.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of connections that reach each of three endpoints, except with a chance of 1 in 10^8.
 const SAMPLE_SIZE: usize = 48;
-pub(super) const NODE_PORT: u16 = 30080;
+pub(crate) const NODE_PORT: u16 = 30080;
 
 /// An IPv4 and an IPv6 address.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DualIp(pub [&'static str; 2]);
+pub(crate) struct DualIp(pub [&'static str; 2]);
 
-pub(super) const CLUSTER_IP: DualIp = DualIp(["10.96.0.10", "fd00:96::10"]);
-pub(super) const BALANCER_IP: DualIp = DualIp(["192.0.2.1", "2001:db8::1"]);
-pub(super) const EXTERNAL_IP: DualIp = DualIp(["192.0.2.2", "2001:db8::2"]);
-pub(super) const OUTSIDE_IP: DualIp = DualIp(["172.31.117.1", "fd00:99::1"]);
+pub(crate) const CLUSTER_IP: DualIp = DualIp(["10.96.0.10", "fd00:96::10"]);
+pub(crate) const BALANCER_IP: DualIp = DualIp(["192.0.2.1", "2001:db8::1"]);
+pub(crate) const EXTERNAL_IP: DualIp = DualIp(["192.0.2.2", "2001:db8::2"]);
+pub(crate) const OUTSIDE_IP: DualIp = DualIp(["172.31.117.1", "fd00:99::1"]);
 
 impl DualIp {
-    pub(super) fn ip(self, family: Family) -> Result<IpAddr> {
+    pub(crate) fn ip(self, family: Family) -> Result<IpAddr> {
         Ok(self.0[usize::from(family.is_ipv6())].parse()?)
     }
 
     /// Returns the address with the Service's port.
-    pub(super) fn at(self, family: Family) -> Result<SocketAddr> {
+    pub(crate) fn at(self, family: Family) -> Result<SocketAddr> {
         Ok((self.ip(family)?, 80).into())
     }
 }
 
-pub(super) struct Lab {
+pub(crate) struct Lab {
     _servers: Vec<EchoServer>,
     pods: BTreeMap<char, Pod>,
     pub cluster: Cluster,
@@ -48,7 +48,7 @@ pub(super) struct Lab {
 
 impl Lab {
     /// Starts the cluster. The outside host routes the addresses of Services to n1.
-    pub(super) fn start(env: &[(&str, &str)]) -> Result<Self> {
+    pub(crate) fn start(env: &[(&str, &str)]) -> Result<Self> {
         let builder = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:77::/48").kubernetes();
         let defaults = [("SERVICE_PROXY", "on"), ("NODE_PORT_ADDRESSES", "all")];
         let cluster = defaults
@@ -84,33 +84,33 @@ impl Lab {
         Ok(lab)
     }
 
-    pub(super) fn api(&self) -> Result<&ApiServer> {
+    pub(crate) fn api(&self) -> Result<&ApiServer> {
         self.cluster.api()
     }
 
-    pub(super) fn node(&self, number: usize) -> &Node {
+    pub(crate) fn node(&self, number: usize) -> &Node {
         self.cluster.node(number)
     }
 
-    pub(super) fn pod(&self, name: char) -> Netns {
+    pub(crate) fn pod(&self, name: char) -> Netns {
         self.pods[&name].netns()
     }
 
-    pub(super) fn outside(&self) -> Netns {
+    pub(crate) fn outside(&self) -> Netns {
         self.cluster.underlay()
     }
 
     /// Returns one client of each kind whose connections n1 translates.
-    pub(super) fn clients(&self) -> [Netns; 3] {
+    pub(crate) fn clients(&self) -> [Netns; 3] {
         [self.pod('a'), self.node(1).netns(), self.outside()]
     }
 
-    pub(super) fn pod_ip(&self, name: char, family: Family) -> Result<IpAddr> {
+    pub(crate) fn pod_ip(&self, name: char, family: Family) -> Result<IpAddr> {
         let mut addresses = self.pods[&name].result.addresses().into_iter().map(|it| it.addr());
         addresses.find(|ip| Family::of(*ip) == family).context("the pod lacks a family")
     }
 
-    pub(super) fn node_port(&self, number: usize, family: Family) -> Result<SocketAddr> {
+    pub(crate) fn node_port(&self, number: usize, family: Family) -> Result<SocketAddr> {
         let ip = match family {
             Family::V4 => self.node(number).plan.address,
             Family::V6 => format!("fd00:99::1{number}").parse()?,
@@ -119,12 +119,12 @@ impl Lab {
     }
 
     /// Returns n1's NodePort, the load balancer IP and the external IP.
-    pub(super) fn external_frontends(&self, family: Family) -> Result<[SocketAddr; 3]> {
+    pub(crate) fn external_frontends(&self, family: Family) -> Result<[SocketAddr; 3]> {
         Ok([self.node_port(1, family)?, BALANCER_IP.at(family)?, EXTERNAL_IP.at(family)?])
     }
 
     /// Returns all frontends in both families.
-    pub(super) fn frontends(&self) -> Result<Vec<SocketAddr>> {
+    pub(crate) fn frontends(&self) -> Result<Vec<SocketAddr>> {
         let mut all = Vec::new();
         for family in Family::ALL {
             all.push(CLUSTER_IP.at(family)?);
@@ -134,7 +134,7 @@ impl Lab {
     }
 
     /// Creates or replaces the Service `web`, with every kind of frontend and the fields of `spec`.
-    pub(super) fn put_service(&self, mut spec: Value) -> Result {
+    pub(crate) fn put_service(&self, mut spec: Value) -> Result {
         spec["type"] = json!("LoadBalancer");
         spec["clusterIP"] = json!(CLUSTER_IP.0[0]);
         spec["clusterIPs"] = json!(CLUSTER_IP.0);
@@ -147,7 +147,7 @@ impl Lab {
     }
 
     /// Sets the endpoints of `web`, one per letter. A capital letter is a terminating pod.
-    pub(super) fn put_endpoints(&self, names: &str) -> Result {
+    pub(crate) fn put_endpoints(&self, names: &str) -> Result {
         for family in Family::ALL {
             let mut endpoints = Vec::new();
             for letter in names.chars() {
@@ -165,12 +165,12 @@ impl Lab {
         Ok(())
     }
 
-    pub(super) fn put_slice(&self, family: Family, endpoints: &[Value]) -> Result {
+    pub(crate) fn put_slice(&self, family: Family, endpoints: &[Value]) -> Result {
         self.api()?.put(&slice("web", &family.to_string(), &ports(ECHO_PORT), endpoints)).map(drop)
     }
 
     /// Creates `web` with default settings, and waits until n1 serves it with these endpoints.
-    pub(super) fn serve(&self, names: &str) -> Result {
+    pub(crate) fn serve(&self, names: &str) -> Result {
         self.put_service(json!({}))?;
         self.put_endpoints(names)?;
         for family in Family::ALL {
@@ -180,7 +180,7 @@ impl Lab {
     }
 
     /// Restarts n1's agent with a changed environment variable.
-    pub(super) fn restart_with(&mut self, name: &str, value: &str) -> Result {
+    pub(crate) fn restart_with(&mut self, name: &str, value: &str) -> Result {
         self.cluster.node_mut(1).spec_mut().env.push((name.to_owned(), value.to_owned()));
         self.cluster.node_mut(1).restart().map(drop)
     }
@@ -193,19 +193,19 @@ fn ports(port: u16) -> Value {
     )
 }
 
-pub(super) fn connect(from: &Netns, transport: Transport, to: SocketAddr) -> Result<Connection> {
+pub(crate) fn connect(from: &Netns, transport: Transport, to: SocketAddr) -> Result<Connection> {
     let connection = from.run(|| Connection::open(transport, to, WAIT_TIMEOUT))?;
     connection.with_context(|| format!("from {} to {to}", from.name()))
 }
 
 /// Sends one request on a new TCP connection.
-pub(super) fn request(from: &Netns, to: SocketAddr) -> Result<Reply> {
+pub(crate) fn request(from: &Netns, to: SocketAddr) -> Result<Reply> {
     Ok(connect(from, Transport::Tcp, to)?.request()?)
 }
 
 /// Waits until new TCP and UDP connections reach all of these servers, one per letter, and no
 /// other.
-pub(super) fn wait_servers(from: &Netns, to: SocketAddr, names: &str) -> Result {
+pub(crate) fn wait_servers(from: &Netns, to: SocketAddr, names: &str) -> Result {
     for transport in [Transport::Tcp, Transport::Udp] {
         let probe = |_| Ok(Connection::open(transport, to, PROBE_TIMEOUT)?.request()?.server);
         wait_until(
@@ -224,7 +224,7 @@ pub(super) fn wait_servers(from: &Netns, to: SocketAddr, names: &str) -> Result 
 }
 
 /// Waits until a new TCP connection fails with `expected`.
-pub(super) fn wait_error(from: &Netns, to: SocketAddr, expected: ErrorKind) -> Result {
+pub(crate) fn wait_error(from: &Netns, to: SocketAddr, expected: ErrorKind) -> Result {
     let waited = wait_until(
         &format!("{expected} from {} to {to}", from.name()),
         WAIT_TIMEOUT,
@@ -237,7 +237,7 @@ pub(super) fn wait_error(from: &Netns, to: SocketAddr, expected: ErrorKind) -> R
 }
 
 /// Waits until `GET path` has the status `code`, and returns the headers and the body.
-pub(super) fn wait_http(from: &Netns, to: SocketAddr, path: &str, code: u16) -> Result<String> {
+pub(crate) fn wait_http(from: &Netns, to: SocketAddr, path: &str, code: u16) -> Result<String> {
     let mut text = String::new();
     wait_until(&format!("{code} from {to}{path}"), WAIT_TIMEOUT, || {
         let response = from.run(|| weft_lab::http::request(to, "GET", path, None, b""))??;

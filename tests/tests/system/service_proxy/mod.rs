@@ -4,5 +4,5 @@
 mod endpoints;
 mod faults;
 mod frontends;
-mod lab;
+pub(crate) mod lab;
 mod visibility;

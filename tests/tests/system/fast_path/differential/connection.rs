@@ -66,6 +66,18 @@ impl Connection {
         Ok(shut_down.is_none().then_some(Self::Tcp { ends, shut_down: Some(side) }))
     }
 
+    /// Makes the UDP socket of `side` refuse its peer's packets, and verifies that the peer gets an
+    /// ICMP error.
+    pub(super) fn refuse(self, side: Side, timeout: Duration) -> io::Result<()> {
+        let Self::Udp(ends) = self else { return Ok(()) };
+        let (own, peer) = (&ends[side as usize], &ends[side.peer() as usize]);
+        // Closing the socket is not enough while another thread's child process has inherited it.
+        own.connect(own.local_addr()?)?;
+        peer.send(b"?")?;
+        wait_readable(&[peer.as_fd()], timeout)?;
+        check(peer.take_error()?.is_some_and(|it| it.kind() == ErrorKind::ConnectionRefused))
+    }
+
     /// Resets the connection from `side`, and verifies that the peer gets the RST.
     pub(super) fn reset(self, side: Side, timeout: Duration) -> io::Result<()> {
         let Self::Tcp { ends: [client, server], .. } = self else { return Ok(()) };

@@ -12,19 +12,23 @@ use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
 };
 use weft_lab::netns::Netns;
+use weft_netlink::conntrack::Tuple;
+use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_tests::policy_lab::LabPod;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
 use super::connection::{Connection, wait_readable};
-use super::plan::{Action, HistoryPlan, Side};
+use super::plan::{Action, CLIENTS, HistoryPlan, Side};
 use super::testbed::{Testbed, service_address};
+use crate::fast_path::first_packet::has_conntrack_entry;
 use crate::fast_path::mtu::ignore_path_mtu;
 
 /// How long a packet that should arrive may take on a busy machine.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a history waits for a packet that the policy denies.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(500);
-const FIRST_CLIENT_PORT: u16 = 20_000;
+const FIRST_CLIENT_PORT: u16 = 40_000;
+const PORTS_PER_HISTORY: u16 = 200;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Record {
@@ -60,9 +64,10 @@ impl<'a> History<'a> {
             let address = pod.addresses()[usize::from(setup.ipv6)];
             (Netns::named(&pod.plan.netns), SocketAddr::new(address, port))
         };
-        // Each history has a hundred client ports.
-        let client =
-            end(&testbed.clients[setup.client], FIRST_CLIENT_PORT + setup.port % 100 * 100);
+        let client = end(
+            &testbed.clients[setup.client],
+            FIRST_CLIENT_PORT + setup.port % 100 * PORTS_PER_HISTORY,
+        );
         let servers = setup.servers.map(|server| end(&testbed.servers[server], setup.port));
         let service = SocketAddr::new(service_address(setup.ipv6)?, setup.port);
         let target = if setup.via_service { service } else { servers[0].1 };
@@ -87,8 +92,30 @@ impl<'a> History<'a> {
                 if self.connection.is_some() { Action::AwaitDenial } else { Action::Connect };
             return self.step(round, action, DENIED_TIMEOUT);
         }
-        for action in &self.plan.rounds[round] {
-            if self.connection.is_none() && *action != Action::Connect {
+        self.run_actions(round, &self.plan.rounds[round])
+    }
+
+    /// Replaces the connection with a new one before the event of `round`, unless policy denies that.
+    pub(super) fn renew(&mut self, round: usize, denied: Option<&RangeInclusive<u16>>) -> Result {
+        if denied.is_some_and(|ports| ports.contains(&self.plan.setup.port)) {
+            return Ok(());
+        }
+        self.run_actions(round, &self.plan.renewals[round])
+    }
+
+    /// Returns true if there is a connection, and the client's node has no conntrack entry for it.
+    pub(super) fn is_untracked(&self, testbed: &Testbed) -> Result<bool> {
+        let protocol = if self.plan.setup.udp { IPPROTO_UDP } else { IPPROTO_TCP };
+        let (node, tuple) = (
+            testbed.node(CLIENTS[self.plan.setup.client].0),
+            Tuple::new(protocol, self.client.1, self.target),
+        );
+        Ok(self.connection.is_some() && !has_conntrack_entry(node, tuple)?)
+    }
+
+    fn run_actions(&mut self, round: usize, actions: &[Action]) -> Result {
+        for action in actions {
+            if self.connection.is_none() && !matches!(action, Action::Connect | Action::NextPort) {
                 self.step(round, Action::Connect, DELIVERY_TIMEOUT)?;
             }
             self.step(round, *action, DELIVERY_TIMEOUT)?;
@@ -106,6 +133,7 @@ impl<'a> History<'a> {
                     self.connect_tcp(timeout)?
                 }
             }
+            (Action::NextPort, _) => Ok(Observation::Done),
             (_, Some(connection)) => {
                 perform_action(connection, action, self.records.len(), timeout).map(|connection| {
                     self.connection = connection;
@@ -115,7 +143,9 @@ impl<'a> History<'a> {
             (_, None) => Err(ErrorKind::NotConnected.into()),
         };
         // The conntrack state of a broken connection depends on timing, so its port is not reused.
-        if outcome.is_err() || action == Action::AwaitDenial {
+        if outcome.is_err()
+            || matches!(action, Action::AwaitDenial | Action::NextPort | Action::Refuse(_))
+        {
             let port = self.client.1.port();
             self.client.1.set_port(port + 1);
         }
@@ -192,7 +222,8 @@ fn perform_action(
 ) -> io::Result<Option<Connection>> {
     let message = |bytes: usize| (0..bytes).map(|at| (at + salt) as u8).collect::<Vec<_>>();
     match action {
-        Action::Connect => {}
+        Action::Connect | Action::NextPort => {}
+        Action::Refuse(side) => return connection.refuse(side, timeout).map(|()| None),
         Action::Exchange { first, count, bytes } => {
             let message = message(bytes);
             for from in [first, first.peer()].into_iter().cycle().take(count) {

@@ -1,5 +1,5 @@
 //! Differential test: seeded random connection histories must give applications the same results with
-//! `FAST_PATH=auto` and `FAST_PATH=off`.
+//! `FAST_PATH=off` as with `auto` and `first-packet`.
 //!
 //! A batch of histories runs concurrently on a fresh cluster of each kind. It alternates between rounds
 //! of traffic and events that concern the whole cluster, such as an idle period or a new policy.
@@ -15,7 +15,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use weft_tests::{Result, env};
 
 use self::history::{History, Record};
-use self::plan::{Batch, HISTORIES_PER_BATCH};
+use self::plan::{Batch, HISTORIES_PER_BATCH, Suite};
 use self::testbed::Testbed;
 
 const DEFAULT_SEED: u64 = 1;
@@ -26,6 +26,8 @@ struct BatchResult {
     records: Vec<Vec<Record>>,
     /// Packets on the slow path, for each node and IP family.
     forwarded: Vec<u64>,
+    /// The number of connections without a conntrack entry after each renewal.
+    untracked: Vec<usize>,
 }
 
 /// Calls `work` for all items concurrently, each on its own thread.
@@ -44,32 +46,43 @@ fn in_parallel<T: Send, R: Send>(
     })
 }
 
-fn run_batch(testbed: &Testbed, batch: &Batch) -> Result<BatchResult> {
+fn run_batch(testbed: &mut Testbed, batch: &Batch) -> Result<BatchResult> {
     let histories = batch.histories.iter().map(|plan| History::new(plan, testbed));
     let mut histories = histories.collect::<Result<Vec<_>>>()?;
-    let mut denied = None;
+    let (mut denied, mut untracked) = (None, Vec::new());
     for (round, event) in batch.events.iter().enumerate() {
+        if batch.suite == Suite::FirstPacket && round > 0 {
+            testbed.resume_after(&batch.events[round - 1])?;
+            in_parallel(&mut histories, |history| history.renew(round, denied))?;
+            untracked.push(
+                histories
+                    .iter()
+                    .map(|it| it.is_untracked(testbed).map(usize::from))
+                    .sum::<Result<_>>()?,
+            );
+        }
         testbed.apply(event, batch).with_context(|| format!("{event:?}"))?;
         denied = event.denied_ports().or(denied);
         in_parallel(&mut histories, |history| history.run_round(round, denied))?;
     }
     let records = histories.into_iter().map(History::into_records).collect();
-    Ok(BatchResult { records, forwarded: testbed.forwarded()? })
+    Ok(BatchResult { records, untracked, forwarded: testbed.forwarded()? })
 }
 
 /// Runs a batch on both clusters. Prints the histories that differ, and returns their number.
-fn count_differences(seed: u64, size: usize) -> Result<usize> {
-    let batch = Batch::generate(seed, size);
+fn count_differences(suite: Suite, seed: u64, size: usize) -> Result<usize> {
+    let batch = Batch::generate(suite, seed, size);
     // Start the clusters on this thread, because agents exit with the thread that started them.
-    let testbeds = [Testbed::start("auto")?, Testbed::start("off")?];
-    let runs = in_parallel(&testbeds, |testbed| run_batch(testbed, &batch))?;
+    let mode = if suite == Suite::Auto { "auto" } else { "first-packet" };
+    let mut testbeds = [Testbed::start(mode, &batch)?, Testbed::start("off", &batch)?];
+    let runs = in_parallel(&mut testbeds, |testbed| run_batch(testbed, &batch))?;
     let (auto, off) = (&runs[0], &runs[1]);
     let mut differences = 0;
     for (plan, (auto, off)) in batch.histories.iter().zip(auto.records.iter().zip(&off.records)) {
         let Some(at) = auto.iter().zip(off).position(|(auto, off)| auto != off) else { continue };
         differences += 1;
         println!(
-            "{:?}\n  auto: {:?}\n  off:  {:?}\n  after: {:?}",
+            "{:?}\n  {mode}: {:?}\n  off:  {:?}\n  after: {:?}",
             plan.setup,
             auto[at],
             off[at],
@@ -80,7 +93,7 @@ fn count_differences(seed: u64, size: usize) -> Result<usize> {
     let failed = steps().filter(|record| record.outcome.is_err()).count();
     println!(
         "WEFT_SEED={seed}: {differences} of {size} histories differ; {} steps, of which {failed} fail \
-         without the fast path; slow path packets: {:?} with auto, {:?} with off\n  events: {:?}",
+         without the fast path; slow path packets: {:?} with {mode}, {:?} with off\n  events: {:?}",
         steps().count(),
         auto.forwarded,
         off.forwarded,
@@ -88,6 +101,12 @@ fn count_differences(seed: u64, size: usize) -> Result<usize> {
     );
     if differences == 0 && size == HISTORIES_PER_BATCH {
         ensure!(failed * 4 < steps().count(), "too many steps fail for a meaningful comparison");
+        println!("  connections in weft's table before each event: {:?}", auto.untracked);
+        ensure!(off.untracked.iter().all(|count| *count == 0), "{:?}", off.untracked);
+        ensure!(
+            auto.untracked.iter().sum::<usize>() * 10 >= auto.untracked.len() * size,
+            "less than 10% of the connections were in weft's table"
+        );
         let mut counts = auto.forwarded.iter().zip(&off.forwarded);
         ensure!(
             counts.all(|(auto, off)| auto * 10 < off * 9),
@@ -99,13 +118,22 @@ fn count_differences(seed: u64, size: usize) -> Result<usize> {
 
 #[test]
 fn applications_see_the_same_with_and_without_the_fast_path() -> Result {
+    run_suite(Suite::Auto)
+}
+
+#[test]
+fn applications_see_the_same_from_the_first_packet() -> Result {
+    run_suite(Suite::FirstPacket)
+}
+
+fn run_suite(suite: Suite) -> Result {
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
     let total = env::number("WEFT_HISTORIES").unwrap_or(HISTORIES_PER_BATCH);
     let seeds = env::number("WEFT_SEED").unwrap_or(DEFAULT_SEED)..;
     let mut differences = 0;
     for (done, seed) in (0..total).step_by(HISTORIES_PER_BATCH).zip(seeds) {
-        differences += count_differences(seed, HISTORIES_PER_BATCH.min(total - done))?;
+        differences += count_differences(suite, seed, HISTORIES_PER_BATCH.min(total - done))?;
     }
     ensure!(differences == 0, "{differences} of {total} histories differ");
     Ok(())

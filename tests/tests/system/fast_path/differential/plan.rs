@@ -14,6 +14,19 @@ pub(super) const FIRST_PORT: u16 = 7000;
 pub(super) const CLIENTS: [(usize, bool); 3] = [(1, false), (2, false), (1, true)];
 pub(super) const SERVERS: [(usize, bool); 4] = [(1, false), (2, false), (1, true), (2, true)];
 
+/// A UDP payload that its sender has to fragment.
+const FRAGMENTED_PAYLOAD_LEN: usize = 4000;
+
+/// The kind of fast path that a batch compares with `FAST_PATH=off`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Suite {
+    /// `FAST_PATH=auto`, with rules like kube-proxy's.
+    Auto,
+    /// `FAST_PATH=first-packet`, with weft's service proxy. Connections are renewed before every
+    /// event, so that it finds them in weft's own table.
+    FirstPacket,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     Client,
@@ -45,6 +58,10 @@ pub(super) enum Action {
     Reset(Side),
     /// Keeps sending until a policy ends the connection.
     AwaitDenial,
+    /// Closes the connection, and moves to the next client port.
+    NextPort,
+    /// Makes one end of a UDP flow respond with an ICMP error.
+    Refuse(Side),
 }
 
 /// What happens to the cluster before a round of traffic.
@@ -57,6 +74,15 @@ pub(super) enum Event {
     /// Replaces the network policy with one that denies these server ports.
     Deny(RangeInclusive<u16>),
     Marks(MarkRules, Tool, RangeInclusive<u16>),
+    /// Restarts the agents, with SIGKILL or SIGTERM, and for one round possibly with `FAST_PATH=off`.
+    Restart {
+        kill: bool,
+        turn_off: bool,
+    },
+    /// Captures on a client's and a server's veth for one round.
+    Capture,
+    /// Changes nothing, so that connections stay in weft's table.
+    Nothing,
 }
 
 impl Event {
@@ -82,24 +108,38 @@ pub(super) struct HistoryPlan {
     pub setup: Setup,
     /// The actions after each event.
     pub rounds: Vec<Vec<Action>>,
+    /// The actions directly before each event. Those for the first event are not run.
+    pub renewals: Vec<Vec<Action>>,
 }
 
 pub(super) struct Batch {
+    pub suite: Suite,
+    /// Whether some pods have a small MTU. That keeps most new TCP connections on the slow path.
+    pub has_small_mtus: bool,
     pub events: Vec<Event>,
     pub histories: Vec<HistoryPlan>,
 }
 
 impl Batch {
-    pub(super) fn generate(seed: u64, size: usize) -> Self {
+    pub(super) fn generate(suite: Suite, seed: u64, size: usize) -> Self {
         let rng = &mut SeededRng::seeded(seed);
-        let events = generate_events(rng);
+        let events = generate_events(rng, suite);
         let history = |port| {
             let setup = generate_setup(rng, port);
             let rounds = events.iter().map(|_| generate_round(rng, setup.udp)).collect();
-            HistoryPlan { setup, rounds }
+            let mut plan = HistoryPlan { setup, rounds, renewals: Vec::new() };
+            if suite == Suite::FirstPacket {
+                add_renewals(rng, &mut plan, &events);
+            }
+            plan
         };
         let histories = (FIRST_PORT..).take(size).map(history).collect();
-        Self { events, histories }
+        Self {
+            suite,
+            has_small_mtus: suite == Suite::Auto || seed.is_multiple_of(2),
+            events,
+            histories,
+        }
     }
 }
 
@@ -113,12 +153,19 @@ fn port_range(rng: &mut SeededRng, length: usize) -> RangeInclusive<u16> {
 }
 
 /// Every batch has every kind of event, in random order.
-fn generate_events(rng: &mut SeededRng) -> Vec<Event> {
+fn generate_events(rng: &mut SeededRng, suite: Suite) -> Vec<Event> {
     let mut pool = vec![Event::Idle, Event::SetEndpoints(1), Event::SetEndpoints(rng.below(2))];
     pool.extend([(); 2].map(|()| Event::Deny(port_range(rng, 10))));
     pool.extend(
         Tool::ALL.map(|tool| Event::Marks(pick(rng, &MarkRules::ALL), tool, port_range(rng, 20))),
     );
+    if suite == Suite::FirstPacket {
+        pool.extend(
+            [(true, false), (true, true), (false, true)]
+                .map(|(kill, turn_off)| Event::Restart { kill, turn_off }),
+        );
+        pool.extend([Event::Capture, Event::Nothing, Event::Nothing]);
+    }
     let mut events = vec![Event::SetEndpoints(0)];
     while !pool.is_empty() {
         events.push(pool.swap_remove(rng.below(pool.len())));
@@ -158,4 +205,27 @@ fn generate_round(rng: &mut SeededRng, udp: bool) -> Vec<Action> {
         });
     }
     actions
+}
+
+/// Adds the actions of [`Suite::FirstPacket`] to a history.
+fn add_renewals(rng: &mut SeededRng, plan: &mut HistoryPlan, events: &[Event]) {
+    let (sides, Setup { udp, via_service, .. }) = ([Side::Client, Side::Server], plan.setup);
+    for (round, event) in plan.rounds.iter_mut().zip(events) {
+        // Two connections teach the fast path a Service and its endpoint, and the third uses them.
+        let mut renewal =
+            [Action::NextPort, Action::Send { from: Side::Server, bytes: 1 }].repeat(3);
+        let side = pick(rng, &sides);
+        // The proxy moves a UDP flow to the new endpoint at an unknown time.
+        let must_close = udp && via_service && matches!(event, Event::SetEndpoints(_));
+        match rng.below(6) {
+            choice if choice == 0 || must_close => renewal.push(Action::NextPort),
+            1 | 2 if udp => {
+                round.insert(0, Action::Send { from: side, bytes: FRAGMENTED_PAYLOAD_LEN });
+            }
+            3 | 4 if udp => round.insert(0, Action::Refuse(side)),
+            1 => renewal.push(Action::Shutdown(side)),
+            _ => {}
+        }
+        plan.renewals.push(renewal);
+    }
 }

@@ -1,0 +1,89 @@
+// The ingress program on pods' veths and on the VXLAN device.
+
+#include "apply.h"
+#include "unsupported.h"
+
+// Returns the frame, with its transport header in the linear data.
+static __always_inline const struct frame *pull_headers(struct __sk_buff *skb)
+{
+    __u32 len = skb->len;
+
+    if (!is_linear(skb, skb_data(skb), TCP_HEADERS_LEN))
+        bpf_skb_pull_data(skb, len < TCP_HEADERS_LEN ? len : TCP_HEADERS_LEN);
+    return skb_data(skb);
+}
+
+// Returns the port that the VXLAN device would choose, so that the connections of one path are
+// still spread over the links of the underlay and the queues of the receiver.
+static __always_inline __be16 tunnel_source_port(struct __sk_buff *skb,
+                                                 const struct control *control)
+{
+    __u32 hash = bpf_get_hash_recalc(skb);
+
+    return bpf_htons(control->first_tunnel_port +
+                     ((hash ^ hash << 16) * control->tunnel_port_count >> 32));
+}
+
+static __always_inline int pass_to_slow_path(struct __sk_buff *skb, const struct frame *frame,
+                                             struct control *control, const struct plan *plan,
+                                             enum action action)
+{
+    struct cpu_records *records = lookup_records();
+    struct tuple key;
+    __u8 tcp_flags;
+
+    if (action == ACTION_HAND_OVER) {
+        request_handover(skb, control, plan->conn);
+    } else if (action == ACTION_PASS_NEW) {
+        add_to_port_filter(control, &plan->source);
+        // nftables must use the same endpoint. If it chose again, endpoints without a path would
+        // get too few connections.
+        if (plan->choice)
+            skb->priority = plan->choice;
+        // A closed connection from the same port must not match the packets of the new one.
+        if (plan->conn && !replace_status(plan->conn, plan->status, 0))
+            request_handover(skb, control, plan->conn);
+    }
+    if (!records || plan->needs_clamping ||
+        !parse_frame(skb, frame, skb->ifindex, &key, &tcp_flags))
+        return pass_without_arrival();
+    records->endpoint_choice = plan->choice;
+    return pass_with_arrival(frame, &key);
+}
+
+SEC("classifier")
+int PER_FAMILY(forward)(struct __sk_buff *skb)
+{
+    struct control *control = lookup_control();
+    const struct frame *frame = pull_headers(skb);
+    __be16 outer_sport = 0;
+    struct plan plan;
+    __u8 tcp_flags;
+
+    if (!control)
+        return TC_ACT_UNSPEC;
+    if (!parse_frame(skb, frame, skb->ifindex, &plan.flow.key, &tcp_flags)) {
+        hand_over_related(skb, control);
+        return pass_without_arrival();
+    }
+    plan.key_hash = hash_key(&plan.flow.key);
+    plan.entry = find_valid_flow(&plan.flow, plan.key_hash, tcp_flags, &plan.now);
+    if (plan.entry && may_forward(skb, frame, &plan.flow)) {
+        count_and_rewrite(skb, frame, plan.entry, &plan.flow);
+    } else {
+        init_plan(skb, frame, 0, &plan);
+        enum action action = make_plan(control, skb->ifindex, &plan);
+        if ((action == ACTION_FORWARD || action == ACTION_ADD) &&
+            !may_forward(skb, frame, &plan.flow))
+            action = action == ACTION_ADD ? ACTION_PASS_NEW : ACTION_HAND_OVER;
+        action = record_packet(control, &plan, action, skb->len - ETH_HLEN);
+        if (action != ACTION_FORWARD)
+            return pass_to_slow_path(skb, frame, control, &plan, action);
+        rewrite_headers(skb, frame, &plan.flow.macs);
+        if (!apply_nat(skb, &plan))
+            return TC_ACT_SHOT;
+        if (plan.flow.next_hop == NEXT_HOP_TUNNEL4)
+            outer_sport = tunnel_source_port(skb, control);
+    }
+    return transmit(skb, plan.entry, plan.key_hash, &plan.flow, plan.now, outer_sport);
+}

@@ -1,0 +1,111 @@
+// Forwards the packets of known flows, and passes other packets to the slow path.
+#pragma once
+
+#include "encapsulate.h"
+
+// Packets above the MTU of the tunnel, or of the pods, take the slow path, which fragments them or
+// replies with ICMP "too big". (The bpf_check_mtu helper is only for GPL programs.)
+static __always_inline bool fits_mtu(const struct __sk_buff *skb, const struct frame *frame,
+                                     const struct flow *flow)
+{
+    __u64 segment_payload = skb->gso_size;
+    __u64 mtu = state.pod_mtu;
+
+    if (flow->next_hop != NEXT_HOP_POD)
+        mtu = state.tunnel_mtu;
+    if (!segment_payload)
+        return (__u64)skb->len - ETH_HLEN <= mtu;
+    if (l4_protocol(frame) == IPPROTO_UDP)
+        return sizeof(frame->ip) + sizeof(frame->udp) + segment_payload <= mtu;
+    return is_linear(skb, frame, MIN_TCP_LEN) &&
+           sizeof(frame->ip) + frame->tcp.doff * 4ULL + segment_payload <= mtu;
+}
+
+static __always_inline bool may_forward(const struct __sk_buff *skb, const struct frame *frame,
+                                        const struct flow *flow)
+{
+    return hop_limit(frame) > 1 && fits_mtu(skb, frame, flow);
+}
+
+// Sets the tunnel key the same way as the routes do.
+static __always_inline void set_tunnel_key(struct __sk_buff *skb, const struct flow *flow)
+{
+    // UDP over IPv6 requires a checksum.
+    __u64 flags = flow->next_hop == NEXT_HOP_TUNNEL4 ? BPF_F_ZERO_CSUM_TX : BPF_F_TUNINFO_IPV6;
+    struct bpf_tunnel_key key;
+
+    key.tunnel_id = CONFIG(vni);
+    copy32(key.remote_ipv6, flow->remote, sizeof(flow->remote));
+    key.tunnel_tos = 0;
+    key.tunnel_ttl = CONFIG(tunnel_ttl);
+    key.tunnel_ext = 0;
+    key.tunnel_label = 0;
+    // Older kernels do not know the later fields.
+    bpf_skb_set_tunnel_key(skb, &key, offsetofend(struct bpf_tunnel_key, tunnel_label), flags);
+}
+
+// Passes a packet to the slow path, where the learning programs may see it.
+static __always_inline int pass_with_arrival(const struct frame *frame, const struct tuple *key)
+{
+    struct cpu_records *records = lookup_records();
+
+    if (records) {
+        records->last_arrival.ip_start = ip_start(frame);
+        records->last_arrival.after_ports = after_ports(frame);
+        copy64(&records->last_arrival.key, key, sizeof(*key));
+    }
+    return TC_ACT_UNSPEC;
+}
+
+// Passes an unsupported packet to the slow path. Invalidates the arrival record, so that a
+// reassembled packet is not mistaken for the previous one.
+static __always_inline int pass_without_arrival(void)
+{
+    struct cpu_records *records = lookup_records();
+
+    if (records)
+        records->last_arrival.key.ifindex = 0;
+    return TC_ACT_UNSPEC;
+}
+
+// Returns the valid entry for the packet whose key is in `flow`, or NULL. Copies the entry to
+// `flow`, and reads the clock.
+static __always_inline struct flow_entry *find_valid_flow(struct flow *flow, __u64 key_hash,
+                                                          __u8 tcp_flags, __u64 *now)
+{
+    struct flow_entry *entry = find_entry(&flow->key, key_hash);
+
+    if (!entry)
+        return NULL;
+    // On SYN, FIN or RST, invalidate the entry: the next connection with these ports may have
+    // another destination, or be denied.
+    if (tcp_flags) {
+        entry->flow.learned_at = 0;
+        if (tcp_flags & TCPHDR_SYN)
+            entry->bytes = 0;
+        return NULL;
+    }
+    return read_flow(entry, key_hash, flow, now) ? entry : NULL;
+}
+
+// Sends a packet whose headers have been rewritten to the flow's next hop. `outer_sport` is as for
+// try_encapsulate().
+static __always_inline int transmit(struct __sk_buff *skb, struct flow_entry *entry, __u64 key_hash,
+                                    const struct flow *flow, __u64 now, __be16 outer_sport)
+{
+    __u32 uplink;
+
+    if (flow->next_hop == NEXT_HOP_POD) {
+        // Several CPUs may share the entry, so write to it only when the clock has advanced.
+        if (entry->vxlan_seen_at != now)
+            entry->vxlan_seen_at = now;
+        return deliver_to_pod(skb, flow);
+    }
+    if (flow->next_hop == NEXT_HOP_ROUTED)
+        return (int)bpf_redirect_neigh(flow->egress.ifindex, NULL, 0, 0);
+    if (flow->next_hop == NEXT_HOP_TUNNEL4 &&
+        try_encapsulate(skb, entry, slot_index(key_hash), flow, now, outer_sport, &uplink))
+        return (int)bpf_redirect(uplink, 0);
+    set_tunnel_key(skb, flow);
+    return (int)bpf_redirect(flow->egress.ifindex, 0);
+}

@@ -1,0 +1,96 @@
+// Learns flows from the packets that leave the slow path.
+#pragma once
+
+#include "flow.h"
+
+// Returns whether the arrival record describes this packet. It does not after a queue, or if a rule
+// has changed more than forward() would.
+static __always_inline bool matches_arrival(const struct frame *frame, const struct tuple *key)
+{
+    const struct cpu_records *records = lookup_records();
+
+    return records && records->last_arrival.ip_start == ip_start(frame) &&
+           records->last_arrival.after_ports == after_ports(frame) &&
+           equal64(&records->last_arrival.key, key, sizeof(*key));
+}
+
+// Returns the next hop of a packet that enters the tunnel, and stores its remote endpoint.
+static __always_inline enum next_hop read_tunnel_key(struct __sk_buff *skb, struct flow *flow)
+{
+    // Without CAP_PERFMON, some verifiers do not see that the helper initializes the key.
+    struct bpf_tunnel_key key __aligned(8) = {};
+    const __u32 size = offsetofend(struct bpf_tunnel_key, local_ipv6);
+    enum next_hop next_hop;
+
+    // The helper only succeeds if the flags match the family of the tunnel, so try both. Linux
+    // before 5.19 does not report the endpoint at all.
+    if (!bpf_skb_get_tunnel_key(skb, &key, size, 0))
+        next_hop = NEXT_HOP_TUNNEL4;
+    else if (!bpf_skb_get_tunnel_key(skb, &key, size, BPF_F_TUNINFO_IPV6))
+        next_hop = NEXT_HOP_TUNNEL6;
+    else
+        return NEXT_HOP_ROUTED;
+    // The helper names the fields for a received packet, so "local" is the destination.
+    copy32(flow->remote, key.local_ipv6, sizeof(flow->remote));
+    // Packets on a detour have a different VNI than forward() would give them.
+    return key.tunnel_id == CONFIG(vni) ? next_hop : NEXT_HOP_ROUTED;
+}
+
+// Stores a flow in the table, unless another flow has recently been learned in its slot.
+static __always_inline void store_flow(struct flow *flow)
+{
+    keep_on_stack(flow);
+    __u64 key_hash = hash_key(&flow->key);
+    struct flow_entry *entry = lookup_entry(slot_index(key_hash));
+    if (!entry)
+        return;
+    if (!has_key(entry, &flow->key)) {
+        if (entry->flow.learned_at + 2 * CONFIG(flow_ttl_ns) > flow->learned_at)
+            return;
+        entry->bytes = 0;
+    }
+    flow->hash = hash_flow(flow, key_hash);
+    copy64(&entry->flow, flow, sizeof(*flow));
+    state.last_learned = flow->learned_at;
+}
+
+// Adds the packet's next hop and the time to a flow. Returns whether the flow may be stored.
+static __always_inline bool complete_flow(struct __sk_buff *skb, const struct frame *frame,
+                                          bool is_tunnel, struct flow *flow)
+{
+    flow->egress.ifindex = skb->ifindex;
+    copy32(&flow->macs, &frame->macs, sizeof(flow->macs));
+    __builtin_memset(flow->remote, 0, sizeof(flow->remote));
+    flow->next_hop = is_tunnel ? read_tunnel_key(skb, flow) : NEXT_HOP_POD;
+    flow->learned_at = bpf_ktime_get_coarse_ns();
+    // Do not learn right after a change, because the packet may have been handled before it.
+    return is_in_valid_period(flow->learned_at);
+}
+
+static __always_inline void learn_flow(struct __sk_buff *skb, bool is_tunnel)
+{
+    bool is_selected = skb->priority == CONFIG(learn_priority);
+    struct flow flow;
+    __u8 tcp_flags;
+
+    if (is_selected)
+        skb->priority = 0;
+    const struct frame *frame = skb_data(skb);
+    if (!parse_frame(skb, frame, skb->ingress_ifindex, &flow.key, &tcp_flags))
+        return;
+    // Send the reply to a SYN, FIN or RST through the slow path. Conntrack must see it: without the
+    // ACK of a FIN, a half-closed connection stays in FIN_WAIT and expires early.
+    if (tcp_flags) {
+        struct flow_entry *reverse = find_reverse_entry(&flow.key, skb->ifindex);
+        if (reverse)
+            reverse->flow.learned_at = 0;
+        return;
+    }
+    // The fast path would lose a mark that another program has set.
+    if (!is_selected || skb->mark || !matches_arrival(frame, &flow.key))
+        return;
+
+    flow.egress = flow.key;
+    if (complete_flow(skb, frame, is_tunnel, &flow))
+        store_flow(&flow);
+}

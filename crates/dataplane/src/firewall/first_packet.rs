@@ -1,0 +1,66 @@
+//! The rules for `FAST_PATH=first-packet`. They select the packets from which the eBPF programs learn
+//! paths, and queue the packets that wait for a conntrack entry.
+
+use weft_bpf::connections::Signal;
+use weft_netlink::nft::expr::Rule;
+use weft_netlink::nft::fib;
+use weft_netlink::nft::queue::QueueExpression;
+use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::*;
+use weft_proto::names::BRIDGE;
+
+use super::fast_path::LEARN_PRIORITY;
+use super::spec::{AddRule, ChainSpec};
+
+/// The netfilter queue in which packets wait until their connection has a conntrack entry.
+pub(crate) const HANDOVER_QUEUE: u16 = 6784;
+/// The tc priority of a packet that opens a connection whose path the fast path may learn.
+pub const FIRST_REQUEST_PRIORITY: u32 = tc_priority(Signal::FirstRequest);
+/// The priority of the postrouting chain that selects such packets. It runs late, to see SNAT and
+/// the marks of other software.
+pub const SELECTION_CHAIN_PRIORITY: i32 = 250;
+
+pub(super) const CHAINS: &[ChainSpec] = &[
+    // This runs after fragment reassembly, and before other software's raw rules and conntrack.
+    ("handover", Some(("filter", NF_INET_PRE_ROUTING, NF_IP_PRI_RAW - 50))),
+    ("first-packets", Some(("filter", NF_INET_POST_ROUTING, SELECTION_CHAIN_PRIORITY))),
+];
+
+pub(crate) const fn tc_priority(signal: Signal) -> u32 {
+    LEARN_PRIORITY + signal as u32
+}
+
+pub(super) fn add_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
+    // Otherwise `agent flows` would show the agent's requests to the export program.
+    add("local", Rule::default().has_priority(tc_priority(Signal::Export)).notrack());
+    add("handover", handover_rule(queue));
+    add("first-packets", select(Rule::default().ct_new(), Signal::FirstRequest));
+    add("first-packets", select(Rule::default().first_reply(), Signal::FirstReply));
+}
+
+fn handover_rule(queue: QueueExpression) -> Rule {
+    let waiting = Rule::default().has_priority(tc_priority(Signal::Handover));
+    waiting.set_priority(0).queue(queue, HANDOVER_QUEUE)
+}
+
+/// Extends `rule` to select packets between pods whose conntrack entry the agent could recreate.
+fn select(rule: Rule, signal: Signal) -> Rule {
+    let between_pods = rule.iif_prefix(BRIDGE).oif_prefix(BRIDGE).default_priority();
+    between_pods
+        .plain_or_dnat_connection()
+        .unmarked_connection()
+        .in_default_zone()
+        .set_priority(tc_priority(signal))
+}
+
+/// Returns how this kernel can queue packets, or what it lacks for the rules.
+pub(crate) fn detect_support(nft: &mut NetlinkSocket) -> Result<QueueExpression, &'static str> {
+    let mut supports = |rule| fib::supports_rule(nft, NFPROTO_INET, rule);
+    if !supports(Rule::default().in_default_zone()) {
+        return Err("this kernel does not support conntrack zones");
+    }
+    let mut expressions = [QueueExpression::Native, QueueExpression::Xtables].into_iter();
+    expressions
+        .find(|it| supports(handover_rule(*it)))
+        .ok_or("this kernel has neither nft_queue nor xt_NFQUEUE")
+}

@@ -1,0 +1,27 @@
+//! The expressions that send a packet to a netfilter queue.
+
+use super::expr::Rule;
+
+/// A way to queue packets. A kernel may have either one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueueExpression {
+    /// The `queue` expression of nftables.
+    Native,
+    /// The `NFQUEUE` target of iptables, through `nft_compat`.
+    Xtables,
+}
+
+impl Rule {
+    /// Sends the packet to the queue with this number, or drops it if no process has bound that.
+    pub fn queue(self, expression: QueueExpression, number: u16) -> Self {
+        match expression {
+            QueueExpression::Native => self.expr("queue", |w| w.attr(1, &number.to_be_bytes())),
+            QueueExpression::Xtables => self.expr("target", |w| {
+                w.attr_str(1, "NFQUEUE");
+                w.attr_be32(2, 3);
+                // A `struct xt_NFQ_info_v3`: the first queue, the number of queues, flags, padding.
+                w.attr(3, [number, 1, 0, 0].map(u16::to_ne_bytes).as_flattened());
+            }),
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Holds packets in a netfilter queue (NFQUEUE) and releases them, without reading their contents.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use netlink_sys::{Socket, SocketAddr};
+use nix::libc::MSG_DONTWAIT;
+
+use crate::codec::{Writer, attr, be32, messages};
+use crate::nft::batch::nfgen_header;
+use crate::socket::{NetlinkError, NetlinkSocket, raise_receive_buffer};
+use crate::uapi::*;
+
+/// The kernel drops packets while this many are queued.
+const MAX_QUEUED_PACKETS: u32 = 16_384;
+/// The socket buffer space that the notification about one packet may take.
+const NOTIFICATION_BYTES: usize = 1024;
+/// Maximum number of notifications that one call reads.
+const MAX_READS: usize = 256;
+
+/// A bound queue. When it is dropped, the kernel drops the packets that are still in it.
+pub struct PacketQueue {
+    socket: Socket,
+    number: u16,
+}
+
+impl PacketQueue {
+    /// Binds the queue with this number in the calling thread's network namespace.
+    pub fn bind(number: u16) -> Result<Self, NetlinkError> {
+        let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+        let configure = |w: &mut Writer| {
+            nfgen_header(w, AF_UNSPEC, number);
+            w.attr(NFQA_CFG_CMD, &[NFQNL_CFG_CMD_BIND, 0, 0, 0]);
+            w.attr(NFQA_CFG_PARAMS, &[0, 0, 0, 0, NFQNL_COPY_META]);
+            w.attr_be32(NFQA_CFG_QUEUE_MAXLEN, MAX_QUEUED_PACKETS);
+            // Without this flag, the kernel would segment GSO packets.
+            w.attr_be32(NFQA_CFG_MASK, NFQA_CFG_F_GSO);
+            w.attr_be32(NFQA_CFG_FLAGS, NFQA_CFG_F_GSO);
+        };
+        socket.request(nfnl_msg_type(NFNL_SUBSYS_QUEUE, NFQNL_MSG_CONFIG), configure, |_, _| {})?;
+        let socket = socket.into_socket();
+        socket.set_no_enobufs(true)?;
+        raise_receive_buffer(&socket, MAX_QUEUED_PACKETS as usize * NOTIFICATION_BYTES);
+        Ok(Self { socket, number })
+    }
+
+    /// Returns the descriptor to poll.
+    pub fn fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+
+    /// Reads pending notifications, and returns the ID of the last packet among them.
+    pub fn read_last_id(&self) -> Option<u32> {
+        let (mut buffer, mut last) = (Vec::with_capacity(NOTIFICATION_BYTES), None);
+        for _ in 0..MAX_READS {
+            buffer.clear();
+            if self.socket.recv(&mut buffer, MSG_DONTWAIT).is_err() {
+                break;
+            }
+            let packets = messages(&buffer).filter(|message| message.kind != NLMSG_ERROR);
+            let ids = packets
+                .filter_map(|it| be32(attr(it.payload.get(4..)?, NFQA_PACKET_HDR)?.get(..4)?));
+            last = ids.last().or(last);
+        }
+        last
+    }
+
+    /// Lets the packet with this ID, and all earlier ones, continue at the next base chain.
+    pub fn accept_up_to(&self, id: u32) -> io::Result<()> {
+        let mut message = Writer::default();
+        message.message(nfnl_msg_type(NFNL_SUBSYS_QUEUE, NFQNL_MSG_VERDICT_BATCH), 0, 0, |w| {
+            nfgen_header(w, AF_UNSPEC, self.number);
+            w.attr(NFQA_VERDICT_HDR, [NF_ACCEPT.to_be_bytes(), id.to_be_bytes()].as_flattened());
+        });
+        self.socket.send_to(message.bytes(), &SocketAddr::new(0, 0), 0).map(drop)
+    }
+}

@@ -1,0 +1,43 @@
+//! The feature works with the manifest's capabilities, and status says when it cannot be used.
+
+use anyhow::ensure;
+use weft_tests::Cluster;
+
+use super::*;
+use crate::fast_path::{start_without_capabilities, wait_fast_path_status};
+
+#[test]
+fn the_plugin_loads_the_programs() -> Result {
+    let mut lab = start_lab("c")?;
+    lab.cluster.node_mut(1).terminate()?;
+    start_without_capabilities(&mut lab.cluster, "-bpf,-sys_admin,-perfmon,-net_raw")?;
+    let request = lab.node(1).spec().run_dir().join(weft_proto::names::BPF_REQUEST_FILE);
+    wait_until("the request to the plugin", WAIT_TIMEOUT, || Ok(request.exists()))?;
+    let _pod = lab.node(1).add_pod()?;
+    open_each_kind(&lab).map(drop)
+}
+
+#[test]
+fn status_names_a_setting_that_rules_it_out() -> Result {
+    let builder = Cluster::builder().nodes(1).env("FAST_PATH", "first-packet");
+    let cluster = builder.env("DIRECT_ROUTING", "1").start()?;
+    wait_fast_path_status(cluster.node(1), "on for busy connections only (DIRECT_ROUTING is on)")?;
+    ensure!(!cluster.node(1).exec(&["nft", "list chains"])?.contains("handover"));
+    Ok(())
+}
+
+#[test]
+fn connections_use_conntrack_if_a_firewall_would_prevent_their_recovery() -> Result {
+    let lab = start_lab("c")?;
+    let (node, to) = (lab.node(1), CLUSTER_IP.at(Family::V4)?);
+    open_untracked(&lab, Transport::Udp, to)?;
+    node.exec(&["nft", "table ip t { chain c { type filter hook input priority 0; ip daddr 255.255.255.255 drop; }; }"])?;
+    wait_until("the reason in the status", 2 * WAIT_TIMEOUT, || {
+        Ok(node.status()?.dataplane.fast_path.contains("busy connections only (crash recovery"))
+    })?;
+    for _ in 0..20 {
+        let connection = connect(&lab.pod('a'), Transport::Tcp, to)?;
+        ensure!(has_conntrack_entry(node, tuple_of(&connection)?)?);
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! Tests of `FAST_PATH=first-packet`. An *untracked* connection is one that works without a conntrack
+//! entry on its client's node. The differential test covers policy, closing and most fallbacks.
+
+mod availability;
+mod faults;
+mod services;
+mod tcp;
+
+use std::net::SocketAddr;
+
+use anyhow::Context;
+use nix::libc::NETLINK_NETFILTER;
+use weft_netlink::conntrack::{self, Entry, Tuple};
+use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_proto::Family;
+use weft_tests::services::echo::{Connection, Transport};
+use weft_tests::{Node, Result, WAIT_TIMEOUT, wait_until};
+
+use crate::service_proxy::lab::{CLUSTER_IP, Lab, connect};
+
+const KINDS: [(Family, Transport); 4] = [
+    (Family::V4, Transport::Tcp),
+    (Family::V4, Transport::Udp),
+    (Family::V6, Transport::Tcp),
+    (Family::V6, Transport::Udp),
+];
+
+/// Starts a cluster whose Service has these endpoints.
+fn start_lab(endpoints: &str) -> Result<Lab> {
+    let lab = Lab::start(&[("FAST_PATH", "first-packet")])?;
+    lab.serve(endpoints)?;
+    Ok(lab)
+}
+
+pub(super) fn has_conntrack_entry(node: &Node, tuple: Tuple) -> Result<bool> {
+    Ok(conntrack_entry(node, tuple)?.is_some())
+}
+
+fn conntrack_entry(node: &Node, tuple: Tuple) -> Result<Option<Entry>> {
+    let mut netfilter = node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER as isize))??;
+    Ok(conntrack::get(&mut netfilter, tuple)?)
+}
+
+fn tuple_of(connection: &Connection) -> Result<Tuple> {
+    Ok(match connection {
+        Connection::Tcp(it) => Tuple::new(IPPROTO_TCP, it.local_addr()?, it.peer_addr()?),
+        Connection::Udp(it) => Tuple::new(IPPROTO_UDP, it.local_addr()?, it.peer_addr()?),
+    })
+}
+
+/// Connects from pod `a` until a connection is still untracked after one request. Every attempt
+/// must work.
+fn open_untracked(lab: &Lab, transport: Transport, to: SocketAddr) -> Result<Connection> {
+    let attempt = || -> Result<_> {
+        let mut connection = connect(&lab.pod('a'), transport, to)?;
+        connection.request()?;
+        Ok((!has_conntrack_entry(lab.node(1), tuple_of(&connection)?)?).then_some(connection))
+    };
+    let mut outcome = None;
+    wait_until(&format!("an untracked {transport:?} connection to {to}"), WAIT_TIMEOUT, || {
+        outcome = attempt().transpose();
+        Ok(outcome.is_some())
+    })
+    .with_context(|| format!("{:?}", lab.node(1).status().map(|it| it.dataplane.fast_path)))?;
+    outcome.context("no outcome")?
+}
+
+/// Opens an untracked connection of each kind to the Service.
+fn open_each_kind(lab: &Lab) -> Result<Vec<Connection>> {
+    let open = |(family, transport)| open_untracked(lab, transport, CLUSTER_IP.at(family)?);
+    KINDS.into_iter().map(open).collect()
+}
