@@ -27,7 +27,7 @@ usage: bench BENCHMARK [ARGUMENT]...
   check                           compare `attach`, `datapath` and hot path results with the baseline
   compare                         ADD, latency and throughput, compared with an earlier version
   compile [PODS] [POLICIES]       time and memory of the policy compiler
-  datapath                        pod-to-pod latency and throughput, compared with other network setups
+  datapath [setups|new]           pod-to-pod latency and throughput, compared with other network setups
   detach                          DEL of a pod that has had traffic, with and without an API server
   hot-path NAME COUNT             run a pure hot path COUNT times, for `check`
   meshes COUNT                    run COUNT meshes with real QUIC in this process, for `scale quic`
@@ -49,7 +49,7 @@ fn main() -> Result<ExitCode> {
         Some("check") => return check::run(),
         Some("compare") => compare::run(),
         Some("compile") => compile::run(&rest),
-        Some("datapath") => datapath::run(),
+        Some("datapath") => datapath::run(&rest),
         Some("detach") => detach::run(),
         Some("hot-path") => hot_paths::run(&rest),
         Some("meshes") => scale::quic::run_child(&rest),

@@ -1,23 +1,25 @@
 //! The workloads that run over a path, and how they are measured.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::time::TimeValLike;
 use nix::unistd::Pid;
 use weft_tests::cpu_pin::pin_to_cpu;
-use weft_tests::stats::percentile;
 
 use super::setups::Path;
 
-const PORT: u16 = 9100;
+pub(super) const PORT: u16 = 9100;
 const CHUNK_BYTES: usize = 128 * 1024;
 const LATENCY_ROUND_DURATION: Duration = Duration::from_millis(50);
+const MIN_TRIPS_PER_ROUND: u32 = 100;
 const THROUGHPUT_ROUND_DURATION: Duration = Duration::from_millis(200);
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -30,12 +32,14 @@ pub(crate) enum Load {
     UdpRr,
     /// TCP connect, one-byte request and response, and close.
     TcpCrr,
+    /// One UDP exchange on a new socket, as in DNS.
+    UdpCrr,
     /// Bulk throughput over this many parallel TCP connections.
     Streams(usize),
 }
 
 impl Load {
-    /// All workloads.
+    /// The workloads that all setups are compared with.
     pub(crate) const ALL: [Self; 5] =
         [Self::TcpRr, Self::UdpRr, Self::TcpCrr, Self::Streams(1), Self::Streams(4)];
 
@@ -45,6 +49,7 @@ impl Load {
             Self::TcpRr => ("TCP_RR", "us"),
             Self::UdpRr => ("UDP_RR", "us"),
             Self::TcpCrr => ("TCP_CRR", "us"),
+            Self::UdpCrr => ("UDP_CRR", "us"),
             Self::Streams(1) => ("1 stream", "Gb/s"),
             Self::Streams(_) => ("4 streams", "Gb/s"),
         }
@@ -68,6 +73,7 @@ impl Load {
             Self::TcpRr => path.from.run(|| pin_to_cpu().and_then(|()| tcp_rr(to)))?,
             Self::UdpRr => path.from.run(|| pin_to_cpu().and_then(|()| udp_rr(to)))?,
             Self::TcpCrr => path.from.run(|| pin_to_cpu().and_then(|()| tcp_crr(to)))?,
+            Self::UdpCrr => path.from.run(|| pin_to_cpu().and_then(|()| udp_crr(to)))?,
             Self::Streams(count) => streams(path, to, count),
         }
         .with_context(|| format!("{} from {} to {to}", self.name().0, path.from.name()))
@@ -89,44 +95,57 @@ fn connect(to: SocketAddr) -> Result<TcpStream> {
     Ok(stream)
 }
 
-fn us(time: Duration) -> f64 {
-    time.as_secs_f64() * 1e6
+/// Returns the CPU time of this process in microseconds. The kernel forwards a packet in the context
+/// of its sender, so that time is included.
+fn cpu_time_us() -> Result<f64> {
+    let usage = getrusage(UsageWho::RUSAGE_SELF)?;
+    Ok((usage.user_time() + usage.system_time()).num_microseconds() as f64)
 }
 
-/// Repeats `trip` for one round and returns the median time in microseconds.
-fn median_latency(mut trip: impl FnMut() -> Result<()>) -> Result<f64> {
-    let mut times = Vec::new();
-    let start = Instant::now();
-    while start.elapsed() < LATENCY_ROUND_DURATION {
-        let sent = Instant::now();
+/// Repeats `trip` for one round. Returns the mean CPU time of client and server in microseconds,
+/// which depends less on the machine's load than the elapsed time does.
+fn cpu_time_per_trip(mut trip: impl FnMut() -> Result<()>) -> Result<f64> {
+    let (before, start, mut count) = (cpu_time_us()?, Instant::now(), 0);
+    while count < MIN_TRIPS_PER_ROUND || start.elapsed() < LATENCY_ROUND_DURATION {
         trip()?;
-        times.push(sent.elapsed());
+        count += 1;
     }
-    Ok(us(percentile(&times, 50)))
+    Ok((cpu_time_us()? - before) / f64::from(count))
 }
 
 fn tcp_rr(to: SocketAddr) -> Result<f64> {
     let mut stream = connect(to)?;
     stream.write_all(b"e")?;
-    median_latency(|| {
+    cpu_time_per_trip(|| {
         stream.write_all(b"?")?;
         Ok(stream.read_exact(&mut [0])?)
     })
 }
 
-fn udp_rr(to: SocketAddr) -> Result<f64> {
-    let socket = UdpSocket::bind("0.0.0.0:0")?;
+fn connect_udp(to: SocketAddr) -> Result<UdpSocket> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect(to)?;
     socket.set_read_timeout(Some(IO_TIMEOUT))?;
-    median_latency(|| {
-        socket.send(b"?")?;
-        socket.recv(&mut [0; 8])?;
-        Ok(())
-    })
+    Ok(socket)
+}
+
+fn exchange(socket: &UdpSocket) -> Result<()> {
+    socket.send(b"?")?;
+    socket.recv(&mut [0; 8])?;
+    Ok(())
+}
+
+fn udp_rr(to: SocketAddr) -> Result<f64> {
+    let socket = connect_udp(to)?;
+    cpu_time_per_trip(|| exchange(&socket))
+}
+
+fn udp_crr(to: SocketAddr) -> Result<f64> {
+    cpu_time_per_trip(|| exchange(&connect_udp(to)?))
 }
 
 fn tcp_crr(to: SocketAddr) -> Result<f64> {
-    median_latency(|| {
+    cpu_time_per_trip(|| {
         let mut stream = connect(to)?;
         stream.write_all(b"c")?;
         stream.read_exact(&mut [0])?;

@@ -1,12 +1,14 @@
 //! Benchmarks pod-to-pod traffic on two nodes. One run interleaves weft with and without its fast
 //! path, the bare underlay, a flannel-style bridge with VXLAN, and Calico-style routed veths with
 //! VXLAN. The last two run both with masquerading (and therefore conntrack), as in real clusters,
-//! and without it. `ROUNDS` sets the number of rounds, 21 by default.
+//! and without it. `ROUNDS` sets the number of rounds, 21 by default. The argument `setups` runs only
+//! that comparison, and `new` only that of [`new_connections`].
 
 pub(crate) mod load;
+mod new_connections;
 pub(crate) mod setups;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use weft_tests::ratios::{self, Ratio, Threshold};
 
@@ -36,12 +38,21 @@ struct Line {
     columns: Vec<Column>,
 }
 
-pub(crate) fn run() -> Result<()> {
+pub(crate) fn run(arguments: &[String]) -> Result<()> {
     let rounds = match std::env::var("ROUNDS") {
         Ok(text) => text.parse().with_context(|| format!("ROUNDS={text}: not a number"))?,
         Err(_) => 21,
     };
     ensure!(rounds > 0, "ROUNDS must be at least 1");
+    match arguments {
+        [] => compare_setups(rounds).and_then(|()| new_connections::run(rounds)),
+        [part] if part == "setups" => compare_setups(rounds),
+        [part] if part == "new" => new_connections::run(rounds),
+        _ => bail!("usage: bench datapath [setups|new]"),
+    }
+}
+
+fn compare_setups(rounds: usize) -> Result<()> {
     // The weft setups must come first, because `measure` compares indices 0 and 1 with all setups.
     let all = [
         setups::weft(WEFT_SETUPS[0], true)?,

@@ -16,6 +16,7 @@ const MTU: u16 = 1450;
 const PROXY_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
 /// A client and server between which traffic is measured.
+#[derive(Clone)]
 pub(crate) struct Path {
     /// The client's namespace.
     pub(crate) from: Netns,
@@ -59,13 +60,8 @@ pub(crate) fn weft(name: &'static str, fast_path: bool) -> Result<Setup> {
 pub(crate) fn weft_on(name: &'static str, cluster: Cluster, fast_path: bool) -> Result<Setup> {
     let pods = cluster.add_pods_on(&[1, 1, 2])?;
     cluster.assert_reachable(&pods)?;
-    for node in cluster.nodes().iter().filter(|_| fast_path) {
-        for veth in node.veths()? {
-            // The eBPF programs are attached to a veth a few seconds after its ADD.
-            wait_until("the fast path", Duration::from_secs(20), || {
-                Ok(node.exec(&["tc", "filter", "show", "dev", &veth, "ingress"])?.contains("weft"))
-            })?;
-        }
+    if fast_path {
+        wait_for_programs(&cluster)?;
     }
     let path = |to: usize| Path {
         from: pods[0].netns(),
@@ -73,6 +69,19 @@ pub(crate) fn weft_on(name: &'static str, cluster: Cluster, fast_path: bool) -> 
         address: pods[to].address(),
     };
     Ok(Setup { name, same_node: Some(path(1)), cross_node: path(2), cluster })
+}
+
+/// Waits until all pods have the fast path.
+pub(crate) fn wait_for_programs(cluster: &Cluster) -> Result<()> {
+    for node in cluster.nodes() {
+        for veth in node.veths()? {
+            // The eBPF programs are attached to a veth a few seconds after its ADD.
+            wait_until("the fast path", Duration::from_secs(20), || {
+                Ok(node.exec(&["tc", "filter", "show", "dev", &veth, "ingress"])?.contains("weft"))
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether egress traffic is masqueraded, as in every real cluster. Masquerading makes conntrack
