@@ -223,7 +223,11 @@ fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
         ("6.12.9-amd64", 0, "outside_the_linear_data"),
         ("6.6.0", 0, "outside_the_linear_data"),
         ("6.1.0-50-amd64", 0, "fast_path::underlay:: decapsulate_program::"),
-        ("5.10.0-32", 0, "fast_path:: encapsulate_program:: learn_program:: decapsulate_program::"),
+        (
+            "5.10.0-32",
+            0,
+            "fast_path:: first_packet encapsulate_program:: learn_program:: decapsulate_program::",
+        ),
         ("7.0.1", 1, "iptables_legacy"),
     ] {
         let (uname, unshare) = (format!("echo {release}"), format!("exit {legacy_status}"));
