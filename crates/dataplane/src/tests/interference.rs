@@ -147,12 +147,17 @@ fn dhcp_addresses_and_default_routes_on_weft_devices_are_removed() {
     ] {
         for dev in [host.as_str(), "weft-vx"] {
             let tamper = tamper.replace("DEV", dev);
-            ns.sh(&tamper);
-            eventually(&tamper, || {
+            let is_address_removed = || {
                 let addresses = ns.sh(&format!("ip addr show dev {dev}"));
-                let gone = ["169.254.", "192.168.7.", "2001:db8:7:"];
-                gone.iter().all(|part| !addresses.contains(part)) && routes() == before
-            });
+                ["169.254.", "192.168.7.", "2001:db8:7:"]
+                    .iter()
+                    .all(|part| !addresses.contains(part))
+            };
+            let (add_address, add_routes) = tamper.split_once("&&").unwrap();
+            ns.sh(add_address);
+            // The kernel rejects the routes if the agent has already removed their address.
+            assert!(ns.try_sh(add_routes).0 || is_address_removed(), "{add_routes}");
+            eventually(&tamper, || is_address_removed() && routes() == before);
             assert!(reached());
         }
     }
