@@ -55,7 +55,7 @@ use std::path::PathBuf;
 pub(crate) use apply::{MAX_BATCH_SIZE, OpError, send_batch};
 pub use cleanup::{HostAddress, cleanup, global_addresses, list_attachments, overlaps};
 pub use error::{DataplaneError, netlink_error};
-pub use fastpath::{FlowBytes, Flows};
+pub use fastpath::{FlowBytes, FlowHistory, FlowKey, Flows};
 pub use firewall::egress::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
 pub use firewall::first_packet::{FIRST_REQUEST_PRIORITY, SELECTION_CHAIN_PRIORITY};
 pub use firewall::traffic::{Traffic, TrafficReader};

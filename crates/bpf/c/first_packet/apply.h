@@ -2,6 +2,7 @@
 #pragma once
 
 #include "plan.h"
+#include "totals.h"
 
 // Fills the plan's slot. Returns false if another CPU or the agent has come first.
 static __always_inline bool add_connection(struct control *control, const struct plan *plan,
@@ -9,7 +10,7 @@ static __always_inline bool add_connection(struct control *control, const struct
 {
     struct connection *conn = plan->conn;
 
-    if (!replace_status(conn, plan->status, CONN_CLAIMED))
+    if (!claim_slot(control, conn, plan->status))
         return false;
     // The agent invalidates the paths before it empties the table. Either it sees the claim, or
     // this check sees the invalidation.

@@ -41,7 +41,9 @@ static __always_inline int pass_to_slow_path(struct __sk_buff *skb, const struct
         if (plan->choice)
             skb->priority = plan->choice;
         // A closed connection from the same port must not match the packets of the new one.
-        if (plan->conn && !replace_status(plan->conn, plan->status, 0))
+        if (plan->conn && claim_slot(control, plan->conn, plan->status))
+            plan->conn->status = 0;
+        else if (plan->conn)
             request_handover(skb, control, plan->conn);
     }
     if (!records || plan->needs_clamping ||

@@ -102,6 +102,23 @@ struct port_filter_word {
     __u64 tracked;
 };
 
+// Log2 of the number of slots for `struct flow_totals`, and how many of them one flow may use.
+#define TOTALS_BITS (IPV6 ? 11 : 12)
+#define TOTALS_PROBES 4
+#define TOTALS_COUNT_SHIFT 2
+#define TOTALS_TAG_SHIFT 32
+
+// The sums of evicted connections that differ only in the client's port. The agent takes them every
+// second. The layout is that of the start of `struct connection`.
+struct flow_totals {
+    // CONN_USED or CONN_CLAIMED, the number of connections, and a part of the flow's hash.
+    __u64 status;
+    struct socket_address client;
+    struct socket_address frontend;
+    struct socket_address server;
+    __u64 bytes[2];
+};
+
 struct control {
     __u64 mode;
     // Nonzero if weft's service proxy is on.
@@ -114,6 +131,7 @@ struct control {
     // One bit for each bucket in which a connection may have CONN_HANDOVER.
     __u64 requests[(1 << BUCKET_BITS) / 64];
     struct port_filter_word port_filter[(1 << PORT_FILTER_BITS) / 64];
+    struct flow_totals totals[1 << TOTALS_BITS];
 };
 
 struct {

@@ -15,6 +15,7 @@ use crate::MappedArray;
 
 pub(super) const PORT_FILTER_BITS: u64 = 20;
 const PORT_FILTER_WORDS: usize = (1 << PORT_FILTER_BITS) / 64;
+pub(super) const TOTALS_COUNT_SHIFT: u64 = 2;
 pub(super) const HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The fields of `struct control`, as indexes of 64-bit words.
@@ -33,8 +34,22 @@ pub(super) const fn port_filter_start(family: Family) -> usize {
     ControlField::Requests as usize + bucket_count(family) / 64
 }
 
+/// Returns the index of the first word of `totals` in `struct control`.
+pub(super) const fn totals_start(family: Family) -> usize {
+    port_filter_start(family) + 2 * PORT_FILTER_WORDS
+}
+
+/// Returns the size of `struct flow_totals`.
+const fn totals_len(family: Family) -> usize {
+    24 + 3 * address_len(family)
+}
+
 pub(super) const fn control_len(family: Family) -> usize {
-    8 * (port_filter_start(family) + 2 * PORT_FILTER_WORDS)
+    let totals_slots = match family {
+        Family::V4 => 1 << 12,
+        Family::V6 => 1 << 11,
+    };
+    8 * totals_start(family) + totals_slots * totals_len(family)
 }
 
 /// What the programs do with the table.
@@ -192,8 +207,26 @@ impl ConnectionTable {
         self.slot(index)[0].compare_exchange(status.0, 0, SeqCst, SeqCst).is_ok()
     }
 
+    /// Returns the closed connections whose slots the programs have reused since the previous call.
+    /// Each item is a number of connections that differ only in the client's port, and one of them
+    /// with the bytes of all.
+    pub fn take_evicted(&self) -> Vec<(u32, Connection)> {
+        let take = |slot: &[AtomicU64]| {
+            let claim = |status| Status(status).has(CONN_USED).then_some(CONN_CLAIMED);
+            let status = slot[0].fetch_update(SeqCst, SeqCst, claim).ok()?;
+            let words = [CONN_USED].into_iter().chain(slot[1..].iter().map(|it| it.load(SeqCst)));
+            let bytes: Vec<u8> = words.flat_map(u64::to_ne_bytes).collect();
+            slot[0].store(0, SeqCst);
+            Some((status as u32 >> TOTALS_COUNT_SHIFT, Connection::parse(self.family, &bytes)?))
+        };
+        let totals = &self.control.words()[totals_start(self.family)..control_len(self.family) / 8];
+        totals.chunks_exact(totals_len(self.family) / 8).filter_map(take).collect()
+    }
+
     fn port_filter(&self) -> &[[AtomicU64; 2]] {
-        self.control.words()[port_filter_start(self.family)..].as_chunks().0
+        self.control.words()[port_filter_start(self.family)..totals_start(self.family)]
+            .as_chunks()
+            .0
     }
 
     /// Starts replacing the port filter. Ports that are added from now on survive the replacement.

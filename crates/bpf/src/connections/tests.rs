@@ -38,6 +38,10 @@ fn the_maps_have_the_same_layout_in_c() {
             ("control", "requests", 8 * ControlField::Requests as usize),
             ("control", "port_filter", 8 * port_filter_start(family)),
             ("port_filter_word", "tracked", 8),
+            ("control", "totals", 8 * totals_start(family)),
+            ("flow_totals", "client", 8),
+            ("flow_totals", "frontend", 8 + len),
+            ("flow_totals", "bytes", 8 + 3 * len),
         ] {
             let members = members_in(BTF, parent, family);
             assert!(members.contains(&(member.to_owned(), offset)), "{member}: {members:?}");
@@ -61,6 +65,8 @@ fn the_constants_have_the_same_values_in_c() {
         ("TICK_BITS", TICK_BITS),
         ("PORT_FILTER_BITS", PORT_FILTER_BITS),
         ("HASH_FACTOR", HASH_FACTOR),
+        ("TOTALS_COUNT_SHIFT", TOTALS_COUNT_SHIFT),
+        ("TOTALS_TAG_SHIFT", u32::BITS.into()),
         ("MODE_CLOSED", Mode::Closed as u64),
         ("MODE_OPEN", Mode::Open as u64),
         ("MODE_RETIRED", Mode::Retired as u64),

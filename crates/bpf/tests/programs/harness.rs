@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use nix::libc;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
+use weft_bpf::connections::ConnectionTable;
 use weft_bpf::{Config, MappedArray};
 use weft_netlink::codec::{Writer, attrs};
 use weft_proto::Family;
@@ -148,7 +149,7 @@ pub(crate) fn for_each_flow_with(
                 outcome.fds.unwrap_or_else(|error| panic!("{error}: {}", outcome.verifier_log));
             for family in Family::ALL {
                 println!("{family:?}, protocol {protocol}");
-                test(&Node::new(&fds, family), &Packet::new(family, *protocol));
+                test(&Node::new(&fds, family, config), &Packet::new(family, *protocol));
             }
         }
     });
@@ -197,7 +198,9 @@ fn write(map: &MappedArray, at: usize, bytes: &[u8]) {
 
 /// The programs and maps of one family.
 pub(crate) struct Node<'a> {
-    programs: [&'a OwnedFd; 5],
+    programs: Vec<&'a OwnedFd>,
+    /// Present with [`Config::first_packet`].
+    pub(crate) connections: Option<ConnectionTable>,
     state: MappedArray,
     flows: MappedArray,
     records: MappedArray,
@@ -207,11 +210,18 @@ pub(crate) struct Node<'a> {
 
 impl<'a> Node<'a> {
     /// Maps the family's maps, and resets the state to that of a running agent.
-    fn new(fds: &'a [OwnedFd], family: Family) -> Self {
-        let (first, uplink, key_len, entry_len) =
-            if family.is_ipv6() { (6, 13, 40, 168) } else { (1, 11, 16, 120) };
+    fn new(fds: &'a [OwnedFd], family: Family, config: Config) -> Self {
+        let (key_len, entry_len) = if family.is_ipv6() { (40, 168) } else { (16, 120) };
+        // See `build_bundle` for the order of the descriptors.
+        let (per_family, index) =
+            (if config.first_packet { 8 } else { 5 }, usize::from(family.is_ipv6()));
+        let first = 1 + index * per_family;
+        let on_uplink = fds.iter().skip(1 + 2 * per_family + 2 * index).take(2);
         let node = Self {
-            programs: [first + 2, first + 3, first + 4, uplink, uplink + 1].map(|at| &fds[at]),
+            programs: fds[first + per_family - 3..][..3].iter().chain(on_uplink).collect(),
+            connections: config
+                .first_packet
+                .then(|| ConnectionTable::new(family, &fds[first + 2], &fds[first + 3]).unwrap()),
             state: MappedArray::new(&fds[0], spy::STATE_LEN).unwrap(),
             flows: MappedArray::new(&fds[first], entry_len << 15).unwrap(),
             records: MappedArray::new(&fds[first + 1], ARRIVAL_LEN + DEPARTURE_LEN).unwrap(),

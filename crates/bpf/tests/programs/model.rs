@@ -39,9 +39,12 @@ pub(crate) struct Packet {
     pub(crate) protocol: u8,
     pub(crate) ports: [u16; 2],
     pub(crate) tcp_sequence: u32,
+    pub(crate) tcp_ack: u32,
     pub(crate) tcp_flags: u8,
+    pub(crate) tcp_mss: Option<u16>,
+    /// The number of NOP options.
     pub(crate) tcp_options_len: u8,
-    /// The TCP or UDP checksum, which the programs never compute.
+    /// The TCP or UDP checksum, which the programs never verify.
     pub(crate) l4_checksum: u16,
     pub(crate) payload: Vec<u8>,
 }
@@ -63,7 +66,9 @@ impl Packet {
             protocol,
             ports: [40000, 443],
             tcp_sequence: 0x8192_a3b4,
+            tcp_ack: 1,
             tcp_flags: ACK,
+            tcp_mss: None,
             tcp_options_len: 0,
             l4_checksum: 0xc5d6,
             payload: (100..140).collect(),
@@ -126,8 +131,17 @@ impl Packet {
             l4.extend([be16(8 + self.payload.len()), self.l4_checksum.to_be_bytes()].concat());
         } else {
             l4.extend(self.tcp_sequence.to_be_bytes());
-            l4.extend([0, 0, 0, 1, (20 + self.tcp_options_len) << 2, self.tcp_flags, 0xff, 0xff]);
+            l4.extend(self.tcp_ack.to_be_bytes());
+            let mss =
+                self.tcp_mss.map(|mss| [[2, 4], mss.to_be_bytes()].concat()).unwrap_or_default();
+            l4.extend([
+                (20 + mss.len() as u8 + self.tcp_options_len) << 2,
+                self.tcp_flags,
+                0xff,
+                0xff,
+            ]);
             l4.extend([self.l4_checksum.to_be_bytes(), [0, 0]].concat());
+            l4.extend(mss);
             l4.extend(vec![1; self.tcp_options_len.into()]);
         }
         l4.extend(&self.payload);

@@ -16,10 +16,10 @@ use weft_netlink::conntrack::uapi::{
 };
 use weft_netlink::conntrack::{self, Entry, EntryKey, Filter, Update};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::sysctl;
 use weft_netlink::uapi::IPPROTO_UDP;
 
 use super::flows::Flows;
+use super::handover::read_conntrack_sysctl;
 use crate::firewall::fast_path::{LABEL_BYPASSED, LABEL_REVIVED, LABELS_RESET};
 
 /// TCP tracking flags to clear in a conntrack entry whose packets bypassed conntrack. With
@@ -55,17 +55,13 @@ struct Timeouts {
 
 impl Timeouts {
     fn read() -> Option<Self> {
-        let read = |name: &str| {
-            let path = format!("net/netfilter/nf_conntrack_{name}");
-            sysctl::read([path]).into_values().next()?.parse::<u32>().ok()
-        };
-        let tcp = |name: &str| read(&format!("tcp_timeout_{name}"));
+        let tcp = |name: &str| read_conntrack_sysctl(&format!("tcp_timeout_{name}"));
         Some(Self {
             established: tcp("established")?,
             close_wait: tcp("close_wait")?,
             close: tcp("close")?,
-            udp: read("udp_timeout")?,
-            udp_stream: read("udp_timeout_stream")?,
+            udp: read_conntrack_sysctl("udp_timeout")?,
+            udp_stream: read_conntrack_sysctl("udp_timeout_stream")?,
             unacknowledged: tcp("unacknowledged")?.min(tcp("max_retrans")?),
         })
     }

@@ -16,7 +16,7 @@ use weft_netlink::conntrack::Entry;
 use weft_netlink::uapi::IPPROTO_UDP;
 
 use super::attach::Change;
-use super::handover::{Connections, export};
+use super::handover::{Connections, FlowHistory, FlowKey, export};
 
 /// Time after a configuration change during which the fast path learns no flows, because packets
 /// that are in flight in the kernel were handled under the old configuration.
@@ -94,12 +94,23 @@ impl Flows {
     /// before the agent exits, because the next one may be of a release that cannot read them.
     pub fn retire_connections(&self) {
         let Some(connections) = self.connections() else { return };
-        let _pause = self.pause();
-        connections.hand_over_selected(&|_| true);
+        let _pause = self.hand_over_all(&connections);
         connections.retire();
         if let Err(error) = export::detach_from_bridge() {
             tracing::debug!(%error, "fast path: cannot remove the export programs");
         }
+    }
+
+    /// Empties the connection tables, which stay empty until the result is dropped.
+    fn hand_over_all(&self, connections: &Connections) -> PauseGuard<'_> {
+        let pause = self.pause();
+        connections.hand_over_selected(&|_| true);
+        pause
+    }
+
+    /// Returns the counters of the connections that have left the connection tables.
+    pub fn history(&self) -> HashMap<FlowKey, FlowHistory> {
+        self.connections().map(|it| it.history()).unwrap_or_default()
     }
 
     /// Prepares the connection tables for a change to a device's programs. Keep the result until the
@@ -107,9 +118,7 @@ impl Flows {
     pub(super) fn prepare_filter_change(&self, change: Change) -> Option<PauseGuard<'_>> {
         let connections = self.connections()?;
         if change == Change::Detach {
-            let pause = self.pause();
-            connections.hand_over_selected(&|_| true);
-            return Some(pause);
+            return Some(self.hand_over_all(&connections));
         }
         connections.with_admission(|it| {
             (it.is_attached, it.attach_generation) = (false, it.attach_generation + 1);

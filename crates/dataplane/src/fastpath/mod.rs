@@ -33,6 +33,7 @@ use self::attach::{Change, Side, TcState};
 use self::conntrack_timeouts::TimeoutCorrector;
 use self::first_packet::FirstPacket;
 pub use self::flows::{FlowBytes, Flows};
+pub use self::handover::{FlowHistory, FlowKey};
 use self::loading::{LoadState, Programs};
 use self::slow_path::{ObserverDetector, SlowPathDevices};
 use crate::DataplaneConfig;
@@ -317,6 +318,7 @@ impl FastPath {
                 Err(error) if error.errno == nix::libc::ENODEV => {}
                 Err(error) => {
                     // A previous agent's programs would keep using flows that nothing invalidates.
+                    let _pause = self.flows.prepare_filter_change(Change::Detach);
                     let _ = attach::detach(route, index);
                     result = result.and(Err(error));
                 }

@@ -4,22 +4,22 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
 use nix::libc::NETLINK_NETFILTER;
-use weft_dataplane::FlowBytes;
+use weft_dataplane::{FlowBytes, FlowKey, Flows as FastFlows};
 use weft_netlink::bypass::Bypass;
-use weft_netlink::conntrack::uapi::{IPS_SEEN_REPLY, TCP_CONNTRACK_CLOSE, TCP_CONNTRACK_TIME_WAIT};
+use weft_netlink::conntrack::uapi::IPS_SEEN_REPLY;
 use weft_netlink::conntrack::{self, Entry, Filter, Tuple};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-
-const CLOSED_TCP_STATES: [u8; 2] = [TCP_CONNTRACK_TIME_WAIT, TCP_CONNTRACK_CLOSE];
 
 /// An address and a port. The port is 0 for protocols without ports.
 pub(super) type Socket = (IpAddr, u16);
 
-/// One conntrack entry.
+/// One conntrack entry, or the sum of a flow's connections that the fast path has evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Connection {
     /// Stable across dumps, but different for a later connection with the same ports.
     pub(super) id: u64,
+    /// The number of connections that this value stands for.
+    pub(super) count: u32,
     pub(super) protocol: u8,
     pub(super) client: IpAddr,
     /// The destination that the client connected to, before DNAT.
@@ -34,19 +34,44 @@ pub(super) struct Connection {
     /// Bytes from and to the client. Present only if `nf_conntrack_acct` was 1 when the connection
     /// started.
     pub(super) bytes: Option<[u64; 2]>,
+    /// The byte counters from which rates are computed, or `None` if another value includes them.
+    pub(super) rate_counters: Option<[u64; 2]>,
 }
 
-/// Calls `each` for every conntrack entry in the calling thread's network namespace, and for the
-/// connections that only `bypass` tracks. The byte counts include the fast path's counters in
-/// `fast`. This function blocks.
+/// Calls `each` for every conntrack entry in the calling thread's network namespace. The byte
+/// counts include the fast path's counters in `fast`. This function blocks.
 pub(super) fn dump(
-    bypass: &dyn Bypass,
     fast: &FlowBytes,
     mut each: impl FnMut(&Connection),
 ) -> Result<(), NetlinkError> {
-    bypass.for_each_connection(&mut |entry| each(&to_connection(entry, &FlowBytes::new())));
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
     conntrack::dump(&mut netfilter, Filter::All, |entry| each(&to_connection(entry, fast)))
+}
+
+/// Calls `each` for the connections that only the fast path tracks, and for each flow's history.
+///
+/// Rates are computed for each flow as a whole. Otherwise the bytes of a connection would count
+/// again when they move to the history.
+pub(super) fn dump_fast_path(fast: &FastFlows, mut each: impl FnMut(&Connection)) {
+    let (mut flows, no_bytes) = (fast.history(), FlowBytes::new());
+    fast.for_each_connection(&mut |entry| {
+        flows.entry(FlowKey::of(entry)).or_default().add_to_total(entry.bytes.unwrap_or_default());
+        each(&Connection { rate_counters: None, ..to_connection(entry, &no_bytes) });
+    });
+    for (key, history) in flows {
+        let (count, bytes) = history.recent();
+        each(&Connection {
+            id: BuildHasherDefault::<DefaultHasher>::new().hash_one(key),
+            count,
+            open: false,
+            answered: count > 0,
+            // The history has no timestamps. Connections that are still in the table are newer.
+            started_ms: Some(0),
+            bytes: Some(bytes),
+            rate_counters: Some(history.total_bytes),
+            ..to_connection(&key.to_entry(), &no_bytes)
+        });
+    }
 }
 
 pub(super) fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
@@ -59,16 +84,19 @@ fn to_connection(entry: &Entry, fast: &FlowBytes) -> Connection {
         let bypassed = fast.get(&(tuple.protocol, tuple.source, tuple.destination));
         tracked.saturating_add(*bypassed.unwrap_or(&0))
     };
+    let bytes = entry.bytes.map(|[sent, received]| [total(sent, original), total(received, reply)]);
     Connection {
+        count: 1,
         id: BuildHasherDefault::<DefaultHasher>::new().hash_one(entry.key()),
         protocol: original.protocol,
         client: original.source.ip(),
         original_dst: (original.destination.ip(), original.destination.port()),
         server: (reply.source.ip(), reply.source.port()),
-        open: entry.tcp.is_none_or(|tcp| !CLOSED_TCP_STATES.contains(&tcp.state)),
+        open: entry.is_open(),
         answered: entry.status & IPS_SEEN_REPLY != 0,
         started_ms: entry.start_ns.map(|nanoseconds| nanoseconds / 1_000_000),
-        bytes: entry.bytes.map(|[sent, received]| [total(sent, original), total(received, reply)]),
+        bytes,
+        rate_counters: bytes,
     }
 }
 
@@ -77,6 +105,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use weft_netlink::conntrack::TcpInfo;
+    use weft_netlink::conntrack::uapi::TCP_CONNTRACK_TIME_WAIT;
 
     use super::*;
 

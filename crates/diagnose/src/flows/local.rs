@@ -153,7 +153,8 @@ fn take_snapshot(
         Builder::new(network, previous.map(|previous| &*previous.table), machine::now_ms());
     let bytes =
         fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
-    conntrack::dump(fast, &bytes, |connection| builder.add(connection))
+    conntrack::dump_fast_path(fast, |connection| builder.add(connection));
+    conntrack::dump(&bytes, |connection| builder.add(connection))
         .map_err(|why| format!("cannot read the conntrack table: {why}"))?;
     let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
     let interval =

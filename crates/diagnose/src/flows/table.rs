@@ -62,7 +62,7 @@ pub(super) struct Totals {
     open: u32,
     unanswered: u32,
     answered: bool,
-    /// When the newest connection started; `u64::MAX` if one of them has no timestamp.
+    /// When the newest connection started; 0 or `u64::MAX` if that is unknown.
     latest_ms: u64,
     bytes: [u64; 2],
     /// Bytes since the previous snapshot.
@@ -100,26 +100,32 @@ impl<'a> Builder<'a> {
     pub(super) fn add(&mut self, connection: &Connection) {
         let Some(key) = self.key(connection) else { return };
         let bytes = connection.bytes.unwrap_or_default();
-        let earlier =
-            self.previous.and_then(|table| table.counters_of(connection.id)).unwrap_or(bytes);
+        let delta = self.bytes_since_previous(connection).unwrap_or_default();
         self.table.uncounted += usize::from(connection.bytes.is_none());
-        if self.table.counters.len() < MAX_CONNECTIONS {
-            self.table.counters.push((connection.id, bytes));
-        }
+        let Connection { count, open, answered, protocol, started_ms, .. } = *connection;
         let sum = self.flows.entry(key).or_default();
-        sum.connections += 1;
-        let Connection { open, answered, protocol, started_ms, .. } = *connection;
+        sum.connections = sum.connections.saturating_add(count);
         let overdue =
             started_ms.is_none_or(|at| self.now_ms.saturating_sub(at) >= REPLY_TIMEOUT_MS);
         sum.open += u32::from(open && (answered || protocol == IPPROTO_UDP));
-        sum.unanswered += u32::from(!answered && overdue);
+        sum.unanswered += if !answered && overdue { count } else { 0 };
         sum.answered |= answered;
         sum.latest_ms = sum.latest_ms.max(started_ms.unwrap_or(u64::MAX));
         for direction in 0..2 {
             sum.bytes[direction] = sum.bytes[direction].saturating_add(bytes[direction]);
-            sum.delta_bytes[direction] = sum.delta_bytes[direction]
-                .saturating_add(bytes[direction].saturating_sub(earlier[direction]));
+            sum.delta_bytes[direction] =
+                sum.delta_bytes[direction].saturating_add(delta[direction]);
         }
+    }
+
+    /// Stores a connection's counters, and returns their increase since the previous snapshot.
+    fn bytes_since_previous(&mut self, connection: &Connection) -> Option<[u64; 2]> {
+        let counters = connection.rate_counters?;
+        if self.table.counters.len() < MAX_CONNECTIONS {
+            self.table.counters.push((connection.id, counters));
+        }
+        let earlier = self.previous?.counters_of(connection.id)?;
+        Some([0, 1].map(|direction| counters[direction].saturating_sub(earlier[direction])))
     }
 
     fn key(&self, connection: &Connection) -> Option<Key> {
@@ -148,7 +154,8 @@ impl<'a> Builder<'a> {
 
     /// Returns the finished table. `interval` is the time since the previous snapshot.
     pub(super) fn finish(self, interval: Duration) -> Table {
-        let mut table = Table { flows: self.flows.into_iter().collect(), interval, ..self.table };
+        let flows = self.flows.into_iter().filter(|(_, sum)| sum.connections > 0).collect();
+        let mut table = Table { flows, interval, ..self.table };
         let both = |[sent, received]: [u64; 2]| sent.saturating_add(received);
         table.flows.sort_unstable_by_key(|(_, it)| {
             std::cmp::Reverse((both(it.delta_bytes), both(it.bytes)))
@@ -194,7 +201,7 @@ impl Table {
             open: sum.open.into(),
             unanswered: sum.unanswered.into(),
             answered: sum.answered,
-            latest_ms: Some(sum.latest_ms).filter(|at| *at != u64::MAX),
+            latest_ms: Some(sum.latest_ms).filter(|at| ![0, u64::MAX].contains(at)),
             bytes: sum.bytes,
             bytes_per_second: sum.delta_bytes.map(|bytes| (bytes as f64 / seconds).round()),
             ..Flow::default()
@@ -223,6 +230,8 @@ mod tests {
             answered: true,
             started_ms: Some(0),
             bytes: Some([sent, 0]),
+            count: 1,
+            rate_counters: Some([sent, 0]),
         }
     }
 

@@ -240,6 +240,12 @@ impl Entry {
         EntryKey { original: self.original, zone: self.zone, id: self.id }
     }
 
+    /// Returns false for a TCP connection that has ended.
+    pub fn is_open(&self) -> bool {
+        self.tcp
+            .is_none_or(|tcp| ![TCP_CONNTRACK_TIME_WAIT, TCP_CONNTRACK_CLOSE].contains(&tcp.state))
+    }
+
     /// Writes the attributes that create this entry, without its ID, labels, counters and start
     /// time.
     pub(super) fn write(&self, w: &mut Writer) {

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
+use weft_tests::services::echo::{ECHO_PORT, EchoServer, Transport};
 use weft_tests::stream::{SteadyStream, bulk};
-use weft_tests::{Cluster, Result};
+use weft_tests::{Cluster, Pod, Result};
 
+use super::first_packet::open_untracked_from;
 use super::underlay::{
     UdpFlow, assert_no_bypass, assert_no_checksum_errors, wait_for_echoes, wait_vxlan_bypass,
 };
@@ -31,27 +33,54 @@ fn nics_by_driver() -> Result<BTreeMap<String, Vec<String>>> {
         let driver = driver.file_name().context("no driver")?.to_string_lossy().into_owned();
         found.entry(driver).or_default().push(device.file_name().to_string_lossy().into_owned());
     }
+    ensure!(!found.is_empty(), "there are no cards");
     Ok(found)
+}
+
+/// Starts two nodes whose uplinks are the NICs in `pair`.
+fn start_on_nics(pair: &[String]) -> Result<Cluster> {
+    let builder = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48");
+    let mut cluster = builder.stopped().start()?;
+    for (number, card) in (1..).zip(pair) {
+        let node = cluster.node_mut(number);
+        run_shell(&format!("ip link set {card} name card netns {}", node.netns().name()))?;
+        let address = node.plan.address;
+        node.netns()
+            .ip(&format!("link del eth0\naddress add {address}/24 dev card\nlink set card up\n"))?;
+        node.start()?;
+    }
+    cluster.wait_ready()?;
+    Ok(cluster)
+}
+
+/// Restarts the agents with `FAST_PATH=first-packet`, and verifies that new connections use it.
+fn check_first_packets(cluster: &mut Cluster, pods: &[Pod]) -> Result {
+    for number in [1, 2] {
+        let node = cluster.node_mut(number);
+        node.terminate()?;
+        node.exec(&["ethtool", "-K", "card", "gro", "on", "tx", "on"])?;
+        node.spec_mut().env.push(("FAST_PATH".to_owned(), "first-packet".to_owned()));
+        node.start()?;
+    }
+    cluster.wait_ready()?;
+    let (client, _server) = (pods[0].netns(), EchoServer::start(&pods[1].netns(), "server")?);
+    for address in pods[1].result.addresses() {
+        for transport in [Transport::Tcp, Transport::Udp] {
+            let to = (address.addr(), ECHO_PORT).into();
+            for node in cluster.nodes() {
+                let mut connection = open_untracked_from(node, &client, transport, to)?;
+                (0..50).try_for_each(|_| connection.request().map(drop))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 #[test]
 #[ignore = "needs network cards: make test-cards"]
 fn nics_carry_packets_that_bypass_the_vxlan_device() -> Result {
-    let all = nics_by_driver()?;
-    ensure!(!all.is_empty(), "there are no cards");
-    for (driver, pair) in all {
-        let builder = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48");
-        let mut cluster = builder.stopped().start()?;
-        for (number, card) in (1..).zip(&pair) {
-            let node = cluster.node_mut(number);
-            run_shell(&format!("ip link set {card} name card netns {}", node.netns().name()))?;
-            let address = node.plan.address;
-            node.netns().ip(&format!(
-                "link del eth0\naddress add {address}/24 dev card\nlink set card up\n"
-            ))?;
-            node.start()?;
-        }
-        cluster.wait_ready()?;
+    for (driver, pair) in nics_by_driver()? {
+        let mut cluster = start_on_nics(&pair)?;
         let (node, pods) = (cluster.node(1), cluster.add_pods(1)?);
         cluster.assert_reachable(&pods)?;
         for offloads in ["on", "off"] {
@@ -72,6 +101,7 @@ fn nics_carry_packets_that_bypass_the_vxlan_device() -> Result {
             }
             bulk(&pods[0], &pods[1], 2 << 20)?;
         }
+        check_first_packets(&mut cluster, &pods)?;
         pods.iter().try_for_each(assert_no_checksum_errors)?;
         println!("{driver}: ok");
     }

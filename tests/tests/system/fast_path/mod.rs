@@ -4,7 +4,7 @@
 mod cards;
 mod closing;
 mod differential;
-mod first_packet;
+pub(crate) mod first_packet;
 mod marks;
 mod mtu;
 mod observers;
@@ -130,7 +130,7 @@ fn fast_path_devices(node: &Node) -> Result<Vec<String>> {
 }
 
 /// Waits until all [`fast_path_devices`] have their ingress and egress programs.
-fn wait_programs(node: &Node) -> Result {
+pub(crate) fn wait_programs(node: &Node) -> Result {
     for device in fast_path_devices(node)? {
         for side in ["ingress", "egress"] {
             wait_until(&format!("programs on {device}, {side}"), WAIT_TIMEOUT, || {

@@ -228,6 +228,14 @@ fn truth_table_of_ipv6_alone() -> Result {
     run_truth_table(lab, SeededRng::new("IPv6 alone"), Some(IPV6_CASE_COUNT))
 }
 
+#[test]
+fn truth_table_with_the_fast_path_from_the_first_packet() -> Result {
+    let lab =
+        start_lab_with(|b| b.range("10.32.1.0/25,fd00:77::/48").env("FAST_PATH", "first-packet"))?;
+    lab.cluster.nodes().iter().try_for_each(crate::fast_path::wait_programs)?;
+    run_truth_table(lab, SeededRng::new("first packet"), Some(IPV6_CASE_COUNT))
+}
+
 fn run_truth_table(mut lab: PolicyLab, mut rng: SeededRng, case_count: Option<usize>) -> Result {
     let start = Instant::now();
     let first = oracle::check(&mut lab, "without policies")?;

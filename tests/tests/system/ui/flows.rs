@@ -17,7 +17,7 @@ fn run_flows_command(node: &Node, arguments: &[&str]) -> Result<String> {
     node.exec(&[&[&*agent, "flows", "--run-dir", &run_dir], arguments].concat())
 }
 
-fn list_flows(node: &Node, arguments: &[&str]) -> Result<Flows> {
+pub(crate) fn list_flows(node: &Node, arguments: &[&str]) -> Result<Flows> {
     Ok(serde_json::from_str(&run_flows_command(node, &[arguments, &["-o", "json"]].concat())?)?)
 }
 

@@ -2,7 +2,7 @@
 
 mod access;
 mod costs;
-mod flows;
+pub(crate) mod flows;
 mod large;
 mod live;
 mod long_names;

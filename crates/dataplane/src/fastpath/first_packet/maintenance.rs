@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_bpf::connections::{ConnectionTable, PortFilter};
 use weft_bpf::layout::FLOW_TTL;
-use weft_netlink::conntrack::uapi::{TCP_CONNTRACK_CLOSE, TCP_CONNTRACK_TIME_WAIT};
 use weft_netlink::conntrack::{self, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::sysctl;
@@ -115,10 +114,7 @@ fn rebuild_filter(table: &ConnectionTable) -> Result<(), NetlinkError> {
     let (mut netfilter, mut filter) =
         (NetlinkSocket::open(NETLINK_NETFILTER)?, PortFilter::default());
     conntrack::dump(&mut netfilter, Filter::Family(table.family()), |entry| {
-        if entry
-            .tcp
-            .is_none_or(|tcp| ![TCP_CONNTRACK_TIME_WAIT, TCP_CONNTRACK_CLOSE].contains(&tcp.state))
-        {
+        if entry.is_open() {
             // The second is the client's port after SNAT, and the third is the server's port.
             for end in [entry.original.source, entry.reply.destination, entry.reply.source] {
                 filter.insert(entry.original.protocol, end);

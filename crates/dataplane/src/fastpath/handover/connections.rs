@@ -1,6 +1,7 @@
 //! Hands connections over to conntrack, and decides whether the programs may add new ones.
 
-use std::sync::Mutex;
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -12,6 +13,7 @@ use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::IPPROTO_TCP;
 
 use super::entries::{Timeouts, to_entry};
+use super::history::{FlowHistory, FlowKey, History, Removal};
 
 /// Number of connections that are handed over at a time. Queued packets may have to wait for that.
 const HANDOVER_BATCH_SIZE: usize = 64;
@@ -71,6 +73,7 @@ pub(in crate::fastpath) struct Connections {
     pub(in crate::fastpath) tables: Vec<ConnectionTable>,
     admission: Mutex<Admission>,
     writer: Mutex<ConntrackWriter>,
+    history: Mutex<History>,
 }
 
 impl std::fmt::Debug for Connections {
@@ -87,7 +90,12 @@ impl Connections {
             stats: HandoverStats::default(),
             log_dedup: LogDedup::default(),
         };
-        Ok(Self { tables, admission: Mutex::default(), writer: Mutex::new(writer) })
+        Ok(Self {
+            tables,
+            admission: Mutex::default(),
+            writer: Mutex::new(writer),
+            history: Mutex::default(),
+        })
     }
 
     /// Reads or changes the admission conditions, and passes the result on to the programs.
@@ -118,6 +126,24 @@ impl Connections {
             }
             self.hand_over(table, &open);
         }
+        // The next pod with one of these addresses must not inherit the flows.
+        self.updated_history().flows.retain(|key, _| !select(&key.to_entry()));
+    }
+
+    /// Adds the connections that the programs have evicted to the history, and returns it.
+    fn updated_history(&self) -> MutexGuard<'_, History> {
+        let retention = lock(&self.writer).timeouts.time_wait();
+        let mut history = lock(&self.history);
+        history.expire(weft_bpf::now(), retention);
+        for (count, sums) in self.tables.iter().flat_map(ConnectionTable::take_evicted) {
+            history.record(&sums, Removal::Evicted(count));
+        }
+        history
+    }
+
+    /// Returns the counters of the connections that have left the tables.
+    pub(in crate::fastpath) fn history(&self) -> HashMap<FlowKey, FlowHistory> {
+        self.updated_history().flows.clone()
     }
 
     /// Makes the programs ignore the tables, which must have no open connections.
@@ -126,7 +152,7 @@ impl Connections {
     }
 
     /// Removes expired connections and hands over old ones. Returns the number of open connections,
-    /// or `None` if the tables were empty.
+    /// or `None` if the tables and the history are empty.
     pub(in crate::fastpath) fn sweep(&self) -> Option<u64> {
         let (timeouts, now, mut open) = (Timeouts::read(), weft_bpf::now(), None);
         lock(&self.writer).timeouts = timeouts;
@@ -140,13 +166,14 @@ impl Connections {
                     || is_open_tcp && now >= status.timestamp() + MAX_TCP_AGE
                 {
                     due.push(index);
-                } else if timeouts.remaining(&connection, now) == 0 {
-                    table.remove(index, status);
+                } else if timeouts.remaining(&connection, now) == 0 && table.remove(index, status) {
+                    lock(&self.history).record(&connection, Removal::Expired);
                 }
             }
             self.hand_over(table, &due);
         }
-        open
+        let has_history = !self.updated_history().flows.is_empty();
+        open.or(has_history.then_some(0))
     }
 
     fn hand_over(&self, table: &ConnectionTable, slots: &[usize]) {
@@ -169,7 +196,10 @@ impl Connections {
                     tracing::warn!(%error, "fast path: cannot create conntrack entries; their connections may be reset");
                 }
             }
-            batch.iter().for_each(|(index, connection)| table.finish_handover(*index, connection));
+            for (index, connection) in &batch {
+                table.finish_handover(*index, connection);
+                lock(&self.history).record(connection, Removal::HandedOver);
+            }
         }
     }
 
@@ -189,7 +219,6 @@ impl Connections {
                 }
                 let time = connection.status.timestamp();
                 each(&Entry {
-                    id: (connection.protocol == IPPROTO_TCP).then_some(time.as_secs() as u32),
                     start_ns: Some(weft_bpf::layout::nanoseconds(boot_time + time)),
                     ..to_entry(&connection)
                 });

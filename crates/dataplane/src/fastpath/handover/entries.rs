@@ -42,6 +42,11 @@ impl Timeouts {
         Self(all)
     }
 
+    /// Returns how long conntrack keeps the entry of a closed TCP connection.
+    pub(super) fn time_wait(&self) -> Duration {
+        Duration::from_secs(self.0[State::TimeWait as usize].into())
+    }
+
     /// Returns the seconds until a connection expires. `now` is the time of [`weft_bpf::now`].
     pub(super) fn remaining(&self, connection: &Connection, now: Duration) -> u32 {
         let state = connection.state();

@@ -3,6 +3,8 @@
 mod connections;
 mod entries;
 pub(super) mod export;
+mod history;
 
 pub(super) use self::connections::Connections;
 pub(super) use self::entries::read_conntrack_sysctl;
+pub use self::history::{FlowHistory, FlowKey};

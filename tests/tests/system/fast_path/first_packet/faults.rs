@@ -1,6 +1,5 @@
 //! Untracked connections survive a missing agent, constant rule changes and a full table.
 
-use std::io::ErrorKind;
 use std::net::{TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
@@ -117,24 +116,27 @@ fn no_packet_is_lost_while_rules_change_constantly() -> Result {
 }
 
 #[test]
-fn flows_beyond_the_size_of_the_table_use_conntrack() -> Result {
-    /// The IPv6 table has 16,384 slots.
-    const PORTS: std::ops::Range<u16> = 32_768..62_768;
+fn ten_times_as_many_flows_as_the_table_holds_all_work() -> Result {
+    /// Each of six clients uses these ports. The IPv6 table has 16,384 slots.
+    const PORTS: std::ops::Range<u16> = 32_768..60_768;
     let lab = start_lab("c")?;
+    let clients = lab.cluster.add_pods_on(&[1; 6])?;
+    for node in lab.cluster.nodes() {
+        node.exec(&["sysctl", "net.netfilter.nf_conntrack_udp_timeout=3600"])?;
+        crate::fast_path::wait_programs(node)?;
+    }
     let mut connections = open_each_kind(&lab)?;
     let (load, to) = (start_load(&lab, 'b')?, CLUSTER_IP.at(Family::V6)?);
-    lab.pod('a').run(|| -> Result {
+    let send_from_all_ports = || -> Result {
         for port in PORTS {
-            let socket = match UdpSocket::bind(("::", port)) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse => continue,
-                bound => bound?,
-            };
+            let socket = UdpSocket::bind(("::", port))?;
             socket.connect(to)?;
             socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
             Connection::Udp(socket).request().with_context(|| format!("from port {port}"))?;
         }
         Ok(())
-    })??;
+    };
+    clients.iter().try_for_each(|pod| pod.netns().run(send_from_all_ports)?)?;
     request_all(&mut connections)?;
     load.stop().map(drop)
 }

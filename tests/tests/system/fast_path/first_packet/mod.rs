@@ -2,6 +2,7 @@
 //! entry on its client's node. The differential test covers policy, closing and most fallbacks.
 
 mod availability;
+mod counters;
 mod faults;
 mod services;
 mod tcp;
@@ -10,6 +11,7 @@ use std::net::SocketAddr;
 
 use anyhow::Context;
 use nix::libc::NETLINK_NETFILTER;
+use weft_lab::netns::Netns;
 use weft_netlink::conntrack::{self, Entry, Tuple};
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
@@ -42,6 +44,10 @@ fn conntrack_entry(node: &Node, tuple: Tuple) -> Result<Option<Entry>> {
     Ok(conntrack::get(&mut netfilter, tuple)?)
 }
 
+fn conntrack_count(node: &Node) -> Result<usize> {
+    Ok(node.exec(&["sysctl", "-n", "net.netfilter.nf_conntrack_count"])?.trim().parse()?)
+}
+
 fn tuple_of(connection: &Connection) -> Result<Tuple> {
     Ok(match connection {
         Connection::Tcp(it) => Tuple::new(IPPROTO_TCP, it.local_addr()?, it.peer_addr()?),
@@ -49,20 +55,29 @@ fn tuple_of(connection: &Connection) -> Result<Tuple> {
     })
 }
 
-/// Connects from pod `a` until a connection is still untracked after one request. Every attempt
-/// must work.
 fn open_untracked(lab: &Lab, transport: Transport, to: SocketAddr) -> Result<Connection> {
+    open_untracked_from(lab.node(1), &lab.pod('a'), transport, to)
+}
+
+/// Connects from `pod` until a connection is still untracked after one request. Every attempt
+/// must work.
+pub(crate) fn open_untracked_from(
+    node: &Node,
+    pod: &Netns,
+    transport: Transport,
+    to: SocketAddr,
+) -> Result<Connection> {
     let attempt = || -> Result<_> {
-        let mut connection = connect(&lab.pod('a'), transport, to)?;
+        let mut connection = connect(pod, transport, to)?;
         connection.request()?;
-        Ok((!has_conntrack_entry(lab.node(1), tuple_of(&connection)?)?).then_some(connection))
+        Ok((!has_conntrack_entry(node, tuple_of(&connection)?)?).then_some(connection))
     };
     let mut outcome = None;
     wait_until(&format!("an untracked {transport:?} connection to {to}"), WAIT_TIMEOUT, || {
         outcome = attempt().transpose();
         Ok(outcome.is_some())
     })
-    .with_context(|| format!("{:?}", lab.node(1).status().map(|it| it.dataplane.fast_path)))?;
+    .with_context(|| format!("{:?}", node.status().map(|it| it.dataplane.fast_path)))?;
     outcome.context("no outcome")?
 }
 

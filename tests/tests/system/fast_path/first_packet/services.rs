@@ -11,10 +11,6 @@ use super::*;
 use crate::diagnose::wait_for_output;
 use crate::service_proxy::lab::PROBE_TIMEOUT;
 
-fn conntrack_count(node: &Node) -> Result<usize> {
-    Ok(node.exec(&["sysctl", "-n", "net.netfilter.nf_conntrack_count"])?.trim().parse()?)
-}
-
 /// Sends `count` requests from pod `a` on new connections, and counts them by server.
 fn count_by_server(
     lab: &Lab,
