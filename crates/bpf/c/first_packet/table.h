@@ -109,10 +109,12 @@ struct port_filter_word {
 #define TOTALS_TAG_SHIFT 32
 
 // The sums of evicted connections that differ only in the client's port. The agent takes them every
-// second. The layout is that of the start of `struct connection`.
+// second. The fields after `status` have the layout of the start of `struct connection`.
 struct flow_totals {
     // CONN_USED or CONN_CLAIMED, the number of connections, and a part of the flow's hash.
     __u64 status;
+    // The status of the connection that started last.
+    __u64 latest_status;
     struct socket_address client;
     struct socket_address frontend;
     struct socket_address server;

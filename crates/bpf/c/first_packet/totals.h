@@ -18,7 +18,8 @@ static __always_inline __u64 hash_flow_of(const struct connection *conn)
 
 // Adds a connection to the totals of its flow. The connection is not counted if all slots that the
 // flow may use are taken.
-static __always_inline void add_to_totals(struct control *control, const struct connection *conn)
+static __always_inline void add_to_totals(struct control *control, const struct connection *conn,
+                                          __u64 conn_status)
 {
     __u64 hash = hash_flow_of(conn);
     // The tag is never 0, so it does not match a claimed slot.
@@ -35,9 +36,11 @@ static __always_inline void add_to_totals(struct control *control, const struct 
             continue;
         if (!status) {
             copy64(&totals->client, &conn->client, 3 * sizeof(conn->client));
-            totals->bytes[ORIGINAL] = totals->bytes[REPLY] = 0;
+            totals->latest_status = totals->bytes[ORIGINAL] = totals->bytes[REPLY] = 0;
             status = CONN_USED | tag << TOTALS_TAG_SHIFT;
         }
+        if (conn_status > totals->latest_status)
+            totals->latest_status = conn_status;
         totals->bytes[ORIGINAL] += conn->bytes[ORIGINAL];
         totals->bytes[REPLY] += conn->bytes[REPLY];
         __sync_lock_test_and_set(&totals->status, status + (1 << TOTALS_COUNT_SHIFT));
@@ -54,6 +57,6 @@ static __always_inline bool claim_slot(struct control *control, struct connectio
         return false;
     // As in conntrack, a refused connection leaves no trace.
     if (status & CONN_REPLIED)
-        add_to_totals(control, conn);
+        add_to_totals(control, conn, status);
     return true;
 }

@@ -41,7 +41,7 @@ pub(super) const fn totals_start(family: Family) -> usize {
 
 /// Returns the size of `struct flow_totals`.
 const fn totals_len(family: Family) -> usize {
-    24 + 3 * address_len(family)
+    32 + 3 * address_len(family)
 }
 
 pub(super) const fn control_len(family: Family) -> usize {
@@ -208,13 +208,13 @@ impl ConnectionTable {
     }
 
     /// Returns the closed connections whose slots the programs have reused since the previous call.
-    /// Each item is a number of connections that differ only in the client's port, and one of them
-    /// with the bytes of all.
+    /// Connections that differ only in the client's port are merged into one item: their number, and
+    /// a `Connection` with the sum of their bytes and the status of the newest.
     pub fn take_evicted(&self) -> Vec<(u32, Connection)> {
         let take = |slot: &[AtomicU64]| {
             let claim = |status| Status(status).has(CONN_USED).then_some(CONN_CLAIMED);
             let status = slot[0].fetch_update(SeqCst, SeqCst, claim).ok()?;
-            let words = [CONN_USED].into_iter().chain(slot[1..].iter().map(|it| it.load(SeqCst)));
+            let words = slot[1..].iter().map(|it| it.load(SeqCst));
             let bytes: Vec<u8> = words.flat_map(u64::to_ne_bytes).collect();
             slot[0].store(0, SeqCst);
             Some((status as u32 >> TOTALS_COUNT_SHIFT, Connection::parse(self.family, &bytes)?))

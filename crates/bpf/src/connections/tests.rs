@@ -39,9 +39,9 @@ fn the_maps_have_the_same_layout_in_c() {
             ("control", "port_filter", 8 * port_filter_start(family)),
             ("port_filter_word", "tracked", 8),
             ("control", "totals", 8 * totals_start(family)),
-            ("flow_totals", "client", 8),
-            ("flow_totals", "frontend", 8 + len),
-            ("flow_totals", "bytes", 8 + 3 * len),
+            ("flow_totals", "latest_status", 8),
+            ("flow_totals", "frontend", 16 + len),
+            ("flow_totals", "bytes", 16 + 3 * len),
         ] {
             let members = members_in(BTF, parent, family);
             assert!(members.contains(&(member.to_owned(), offset)), "{member}: {members:?}");

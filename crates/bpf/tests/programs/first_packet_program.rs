@@ -64,7 +64,7 @@ fn assert_forwarded(node: &Node, packet: &Packet) {
 }
 
 #[track_caller]
-fn assert_passed(node: &Node, packet: &Packet, priority: u32) {
+fn assert_slow_path(node: &Node, packet: &Packet, priority: u32) {
     let outcome = node.run(Program::Forward, &packet.bytes(), &Skb::default());
     assert_eq!(outcome, Outcome { priority, ..Outcome::passed(&packet.bytes()) });
 }
@@ -108,7 +108,7 @@ fn a_reused_slot_adds_its_connection_to_the_totals() {
         }
         // The third connection makes way for one that conntrack tracks.
         table.set_mode(Mode::Closed);
-        assert_passed(node, request, 0);
+        assert_slow_path(node, request, 0);
         let [syn, reply, reset] = packets.map(|packet| packet.ip_len());
         let evicted: Vec<_> = table
             .take_evicted()
@@ -126,14 +126,14 @@ fn a_new_connection_needs_recent_paths_in_both_directions() {
         let paths = [request_path(request, 0, request), reply_path(request, EGRESS_IFINDEX)];
         for (port, path) in (50_000..).zip(paths) {
             node.insert(&path.with(|it| it.learned_at = NOW - 5 * SECOND));
-            assert_passed(node, &from_port(request, port), 0);
+            assert_slow_path(node, &from_port(request, port), 0);
             node.insert(&path);
             // Conntrack has this connection now, so it must also get the retransmission.
-            assert_passed(node, &from_port(request, port), 0);
+            assert_slow_path(node, &from_port(request, port), 0);
         }
-        assert_passed(node, &from_port(request, 50_002).with(|it| it.ports[1] += 1), 0);
-        assert_passed(node, &request.with(|it| it.addresses[0][3] += 1), 0);
-        assert_passed(node, &first_reply(request), 0);
+        assert_slow_path(node, &from_port(request, 50_002).with(|it| it.ports[1] += 1), 0);
+        assert_slow_path(node, &request.with(|it| it.addresses[0][3] += 1), 0);
+        assert_slow_path(node, &first_reply(request), 0);
         assert_eq!(states(table), []);
         assert_forwarded(node, request);
     });
@@ -144,7 +144,7 @@ fn a_syn_whose_mss_may_need_clamping_takes_the_slow_path() {
     for_each_request(&[TCP], |node, _, request| {
         let largest = (POD_MTU + 14 - request.l4_offset() - 20) as u16;
         for (port, tcp_mss) in [(1, None), (2, Some(largest + 1))] {
-            assert_passed(node, &Packet { tcp_mss, ..from_port(request, port) }, 0);
+            assert_slow_path(node, &Packet { tcp_mss, ..from_port(request, port) }, 0);
         }
         assert_forwarded(node, &request.with(|it| it.tcp_mss = Some(largest)));
     });
@@ -165,11 +165,11 @@ fn a_packet_that_needs_the_slow_path_waits_for_a_handover() {
         for (port, cause) in (50_000..).zip(causes) {
             let request = from_port(request, port);
             assert_forwarded(node, &request);
-            assert_passed(node, &cause(node, first_reply(&request)), handover);
-            assert_passed(node, &request, handover);
+            assert_slow_path(node, &cause(node, first_reply(&request)), handover);
+            assert_slow_path(node, &request, handover);
             let [slot] = table.take_requests().try_into().unwrap();
             table.finish_handover(slot, &table.begin_handover(slot).unwrap());
-            assert_passed(node, &request, 0);
+            assert_slow_path(node, &request, 0);
         }
     });
 }
@@ -179,7 +179,7 @@ fn without_an_agent_only_known_connections_are_forwarded() {
     for_each_request(&[TCP, UDP], |node, _, request| {
         assert_forwarded(node, request);
         node.set(State::ValidUntil, NOW);
-        assert_passed(node, &from_port(request, 50_000), 0);
+        assert_slow_path(node, &from_port(request, 50_000), 0);
         node.set(State::ValidFrom, NOW);
         assert_forwarded(node, &first_reply(request));
     });
@@ -188,7 +188,7 @@ fn without_an_agent_only_known_connections_are_forwarded() {
 #[test]
 fn a_service_is_translated_once_its_chosen_endpoint_has_a_path() {
     for_each_request(&[TCP, UDP], |node, _, to_endpoint| {
-        // This raises the sum of the headers by 3 + 7, which lowers their checksum by as much.
+        // Adding 3 to the address and 7 to the port lowers the checksum by 10.
         let request = to_endpoint.with(|it| {
             it.addresses[1][3] += 3;
             it.ports[1] += 7;
@@ -201,7 +201,7 @@ fn a_service_is_translated_once_its_chosen_endpoint_has_a_path() {
             ..request_path(&request, 0, &request)
         });
         // The program draws index 0, and passes that choice to nftables.
-        assert_passed(node, &from_port(&request, 50_000), TARGET);
+        assert_slow_path(node, &from_port(&request, 50_000), TARGET);
         node.insert(&request_path(&request, 1, to_endpoint));
         assert_delivered(node, &request, to_endpoint);
         assert_delivered(node, &first_reply(to_endpoint), &first_reply(&request));

@@ -108,7 +108,8 @@ impl Flows {
         pause
     }
 
-    /// Returns the counters of the connections that have left the connection tables.
+    /// Returns the counters of the connections that have left the connection tables. Their
+    /// `total_bytes` also include the connections that are still there.
     pub fn history(&self) -> HashMap<FlowKey, FlowHistory> {
         self.connections().map(|it| it.history()).unwrap_or_default()
     }

@@ -317,8 +317,11 @@ impl FastPath {
                 // The pod was deleted in the meantime.
                 Err(error) if error.errno == nix::libc::ENODEV => {}
                 Err(error) => {
+                    let had_programs =
+                        devices.get(&index).is_some_and(|tc| tc.programs != [None; 4]);
+                    let _pause =
+                        had_programs.then(|| self.flows.prepare_filter_change(Change::Detach));
                     // A previous agent's programs would keep using flows that nothing invalidates.
-                    let _pause = self.flows.prepare_filter_change(Change::Detach);
                     let _ = attach::detach(route, index);
                     result = result.and(Err(error));
                 }

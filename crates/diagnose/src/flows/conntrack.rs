@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
 use nix::libc::NETLINK_NETFILTER;
-use weft_dataplane::{FlowBytes, FlowKey, Flows as FastFlows};
+use weft_dataplane::{FlowBytes, Flows as FastFlows};
 use weft_netlink::bypass::Bypass;
 use weft_netlink::conntrack::uapi::IPS_SEEN_REPLY;
 use weft_netlink::conntrack::{self, Entry, Filter, Tuple};
@@ -34,7 +34,8 @@ pub(super) struct Connection {
     /// Bytes from and to the client. Present only if `nf_conntrack_acct` was 1 when the connection
     /// started.
     pub(super) bytes: Option<[u64; 2]>,
-    /// The byte counters from which rates are computed, or `None` if another value includes them.
+    /// The byte counters from which rates are computed. `None` if accounting is off, or if the
+    /// flow's history includes these bytes.
     pub(super) rate_counters: Option<[u64; 2]>,
 }
 
@@ -53,9 +54,8 @@ pub(super) fn dump(
 /// Rates are computed for each flow as a whole. Otherwise the bytes of a connection would count
 /// again when they move to the history.
 pub(super) fn dump_fast_path(fast: &FastFlows, mut each: impl FnMut(&Connection)) {
-    let (mut flows, no_bytes) = (fast.history(), FlowBytes::new());
+    let (flows, no_bytes) = (fast.history(), FlowBytes::new());
     fast.for_each_connection(&mut |entry| {
-        flows.entry(FlowKey::of(entry)).or_default().add_to_total(entry.bytes.unwrap_or_default());
         each(&Connection { rate_counters: None, ..to_connection(entry, &no_bytes) });
     });
     for (key, history) in flows {
@@ -65,8 +65,7 @@ pub(super) fn dump_fast_path(fast: &FastFlows, mut each: impl FnMut(&Connection)
             count,
             open: false,
             answered: count > 0,
-            // The history has no timestamps. Connections that are still in the table are newer.
-            started_ms: Some(0),
+            started_ms: Some(history.latest_start_ns / 1_000_000),
             bytes: Some(bytes),
             rate_counters: Some(history.total_bytes),
             ..to_connection(&key.to_entry(), &no_bytes)

@@ -62,7 +62,7 @@ pub(super) struct Totals {
     open: u32,
     unanswered: u32,
     answered: bool,
-    /// When the newest connection started; 0 or `u64::MAX` if that is unknown.
+    /// When the newest connection started; `u64::MAX` if one of them has no timestamp.
     latest_ms: u64,
     bytes: [u64; 2],
     /// Bytes since the previous snapshot.
@@ -103,6 +103,9 @@ impl<'a> Builder<'a> {
         let delta = self.bytes_since_previous(connection).unwrap_or_default();
         self.table.uncounted += usize::from(connection.bytes.is_none());
         let Connection { count, open, answered, protocol, started_ms, .. } = *connection;
+        if count == 0 && !self.flows.contains_key(&key) {
+            return;
+        }
         let sum = self.flows.entry(key).or_default();
         sum.connections = sum.connections.saturating_add(count);
         let overdue =
@@ -154,8 +157,7 @@ impl<'a> Builder<'a> {
 
     /// Returns the finished table. `interval` is the time since the previous snapshot.
     pub(super) fn finish(self, interval: Duration) -> Table {
-        let flows = self.flows.into_iter().filter(|(_, sum)| sum.connections > 0).collect();
-        let mut table = Table { flows, interval, ..self.table };
+        let mut table = Table { flows: self.flows.into_iter().collect(), interval, ..self.table };
         let both = |[sent, received]: [u64; 2]| sent.saturating_add(received);
         table.flows.sort_unstable_by_key(|(_, it)| {
             std::cmp::Reverse((both(it.delta_bytes), both(it.bytes)))
@@ -201,7 +203,7 @@ impl Table {
             open: sum.open.into(),
             unanswered: sum.unanswered.into(),
             answered: sum.answered,
-            latest_ms: Some(sum.latest_ms).filter(|at| ![0, u64::MAX].contains(at)),
+            latest_ms: Some(sum.latest_ms).filter(|at| *at != u64::MAX),
             bytes: sum.bytes,
             bytes_per_second: sum.delta_bytes.map(|bytes| (bytes as f64 / seconds).round()),
             ..Flow::default()

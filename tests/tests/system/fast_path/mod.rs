@@ -158,7 +158,7 @@ fn slow_packets_per_200_echoes(node: &Node, streams: &[SteadyStream]) -> Result<
     Ok(slow_path_packets(node)? - packets)
 }
 
-fn wait_fast_path_status(node: &Node, expected: &str) -> Result {
+pub(crate) fn wait_fast_path_status(node: &Node, expected: &str) -> Result {
     wait_until(expected, WAIT_TIMEOUT, || {
         let state = node.status()?.dataplane.fast_path;
         ensure!(state == expected, "{state}");

@@ -232,7 +232,10 @@ fn truth_table_of_ipv6_alone() -> Result {
 fn truth_table_with_the_fast_path_from_the_first_packet() -> Result {
     let lab =
         start_lab_with(|b| b.range("10.32.1.0/25,fd00:77::/48").env("FAST_PATH", "first-packet"))?;
-    lab.cluster.nodes().iter().try_for_each(crate::fast_path::wait_programs)?;
+    for node in lab.cluster.nodes() {
+        crate::fast_path::wait_programs(node)?;
+        crate::fast_path::wait_fast_path_status(node, "on from the first packet")?;
+    }
     run_truth_table(lab, SeededRng::new("first packet"), Some(IPV6_CASE_COUNT))
 }
 

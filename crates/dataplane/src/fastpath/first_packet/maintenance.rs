@@ -31,7 +31,7 @@ const OVERLOAD_BACKOFF: Duration = Duration::from_secs(10);
 
 struct Maintenance {
     serves_services: bool,
-    /// Whether the previous sweep found any connections.
+    /// Whether the previous sweep found any connections, or any history that has yet to expire.
     has_connections: bool,
     filter_updated_at: Instant,
     filter_cooldown: Duration,

@@ -5,14 +5,14 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_bpf::connections::{ConnectionTable, Mode, State};
+use weft_bpf::connections::{Connection, ConnectionTable, Mode, State};
+use weft_host::lock;
 use weft_host::rate_limit::LogDedup;
-use weft_host::{lock, machine};
 use weft_netlink::conntrack::{self, Entry};
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::IPPROTO_TCP;
 
-use super::entries::{Timeouts, to_entry};
+use super::entries::{Timeouts, to_dated_entry, to_entry};
 use super::history::{FlowHistory, FlowKey, History, Removal};
 
 /// Number of connections that are handed over at a time. Queued packets may have to wait for that.
@@ -73,6 +73,7 @@ pub(in crate::fastpath) struct Connections {
     pub(in crate::fastpath) tables: Vec<ConnectionTable>,
     admission: Mutex<Admission>,
     writer: Mutex<ConntrackWriter>,
+    /// Locked while a slot is freed, so that a snapshot counts its bytes exactly once.
     history: Mutex<History>,
 }
 
@@ -120,30 +121,52 @@ impl Connections {
         for table in &self.tables {
             let mut open = Vec::new();
             for (index, connection) in table.connections().filter(|(_, it)| select(&to_entry(it))) {
-                if !(connection.status.is_closed() && table.remove(index, connection.status)) {
+                if !(connection.status.is_closed()
+                    && self.remove(
+                        table,
+                        index,
+                        &connection,
+                        Removal::Evicted(connection.has_reply().into()),
+                    ))
+                {
                     open.push(index);
                 }
             }
             self.hand_over(table, &open);
         }
-        // The next pod with one of these addresses must not inherit the flows.
-        self.updated_history().flows.retain(|key, _| !select(&key.to_entry()));
+    }
+
+    /// Moves a connection from its slot to the history. Returns false if its status has changed.
+    fn remove(
+        &self,
+        table: &ConnectionTable,
+        index: usize,
+        connection: &Connection,
+        removal: Removal,
+    ) -> bool {
+        let mut history = lock(&self.history);
+        let is_removed = table.remove(index, connection.status);
+        if is_removed {
+            history.record(&to_dated_entry(connection), removal);
+        }
+        is_removed
     }
 
     /// Adds the connections that the programs have evicted to the history, and returns it.
-    fn updated_history(&self) -> MutexGuard<'_, History> {
+    fn collect_evicted(&self) -> MutexGuard<'_, History> {
         let retention = lock(&self.writer).timeouts.time_wait();
         let mut history = lock(&self.history);
         history.expire(weft_bpf::now(), retention);
         for (count, sums) in self.tables.iter().flat_map(ConnectionTable::take_evicted) {
-            history.record(&sums, Removal::Evicted(count));
+            history.record(&to_dated_entry(&sums), Removal::Evicted(count));
         }
         history
     }
 
-    /// Returns the counters of the connections that have left the tables.
+    /// Returns a [snapshot](History::snapshot) of the history.
     pub(in crate::fastpath) fn history(&self) -> HashMap<FlowKey, FlowHistory> {
-        self.updated_history().flows.clone()
+        let current = self.tables.iter().flat_map(ConnectionTable::connections);
+        self.collect_evicted().snapshot(current.map(|(_, it)| to_entry(&it)))
     }
 
     /// Makes the programs ignore the tables, which must have no open connections.
@@ -166,13 +189,13 @@ impl Connections {
                     || is_open_tcp && now >= status.timestamp() + MAX_TCP_AGE
                 {
                     due.push(index);
-                } else if timeouts.remaining(&connection, now) == 0 && table.remove(index, status) {
-                    lock(&self.history).record(&connection, Removal::Expired);
+                } else if timeouts.remaining(&connection, now) == 0 {
+                    self.remove(table, index, &connection, Removal::Expired);
                 }
             }
             self.hand_over(table, &due);
         }
-        let has_history = !self.updated_history().flows.is_empty();
+        let has_history = !self.collect_evicted().is_empty();
         open.or(has_history.then_some(0))
     }
 
@@ -196,9 +219,10 @@ impl Connections {
                     tracing::warn!(%error, "fast path: cannot create conntrack entries; their connections may be reset");
                 }
             }
+            let mut history = lock(&self.history);
             for (index, connection) in &batch {
                 table.finish_handover(*index, connection);
-                lock(&self.history).record(connection, Removal::HandedOver);
+                history.record(&to_dated_entry(connection), Removal::HandedOver);
             }
         }
     }
@@ -210,18 +234,13 @@ impl Connections {
 
     /// Calls `each` with the conntrack entry that each connection would have.
     pub(in crate::fastpath) fn for_each(&self, each: &mut dyn FnMut(&Entry)) {
-        let boot_time = Duration::from_millis(machine::now_ms()).saturating_sub(weft_bpf::now());
         for table in &self.tables {
             for (_, connection) in table.connections() {
                 // Conntrack deletes the entry of a refused connection at once.
                 if connection.state() == State::Close && !connection.has_reply() {
                     continue;
                 }
-                let time = connection.status.timestamp();
-                each(&Entry {
-                    start_ns: Some(weft_bpf::layout::nanoseconds(boot_time + time)),
-                    ..to_entry(&connection)
-                });
+                each(&to_dated_entry(&connection));
             }
         }
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use weft_bpf::connections::{Connection, State, TICK};
+use weft_host::machine;
 use weft_netlink::conntrack::uapi::*;
 use weft_netlink::conntrack::{Entry, TcpInfo, Tuple};
 use weft_netlink::sysctl;
@@ -102,4 +103,11 @@ pub(super) fn to_entry(connection: &Connection) -> Entry {
         bytes: Some(bytes),
         ..Entry::new(protocol, client, frontend)
     }
+}
+
+/// Returns the entry of a connection, with its timestamp as the start time.
+pub(super) fn to_dated_entry(connection: &Connection) -> Entry {
+    let age = weft_bpf::now().saturating_sub(connection.status.timestamp());
+    let start = Duration::from_millis(machine::now_ms()).saturating_sub(age);
+    Entry { start_ns: Some(weft_bpf::layout::nanoseconds(start)), ..to_entry(connection) }
 }

@@ -54,6 +54,8 @@ fn all_of_100_000_short_connections_are_counted() -> Result {
             servers.push((number, to));
         }
     }
+    // Neither a change to a Service nor the resulting handovers may affect the counts.
+    lab.serve("c")?;
     for (number, server) in servers {
         for node in [lab.node(1), lab.node(number)] {
             let flow = find_flow(node, server)?;
@@ -62,7 +64,7 @@ fn all_of_100_000_short_connections_are_counted() -> Result {
     }
     let entries = conntrack_count(lab.node(1))?;
     println!("{entries} conntrack entries");
-    // It is normally under 1%. A hash collision between two paths can add one of the four flows.
+    // It is normally under 1%, but a hash collision can send one whole flow to conntrack.
     ensure!(entries < 30_000);
     Ok(())
 }
@@ -92,6 +94,6 @@ fn a_handover_keeps_the_bytes_and_does_not_count_them_as_new() -> Result {
     let sent = requests * 29;
     ensure!(after.bytes[0] == before.bytes[0] + sent, "{before:?}, then {after:?}");
     ensure!(after.connections == before.connections, "{before:?}, then {after:?}");
-    ensure!(after.bytes_per_second[0] <= sent.div_ceil(4) as f64, "{after:?}");
+    ensure!((1.0..=sent.div_ceil(4) as f64).contains(&after.bytes_per_second[0]), "{after:?}");
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use weft_tests::Pod;
 use weft_tests::services::load::Load;
 
 use super::*;
@@ -115,6 +116,23 @@ fn no_packet_is_lost_while_rules_change_constantly() -> Result {
     Ok(())
 }
 
+/// Returns the number of conntrack entries for IPv6 UDP flows from these pods.
+fn udp_entries_from(node: &Node, pods: &[Pod]) -> Result<usize> {
+    let addresses: Vec<_> =
+        pods.iter().flat_map(|it| it.result.addresses()).map(|it| it.addr()).collect();
+    let mut count = 0;
+    conntrack::dump(
+        &mut open_netfilter(node)?,
+        conntrack::Filter::Family(Family::V6),
+        |Entry { original, .. }| {
+            count += usize::from(
+                original.protocol == IPPROTO_UDP && addresses.contains(&original.source.ip()),
+            );
+        },
+    )?;
+    Ok(count)
+}
+
 #[test]
 fn ten_times_as_many_flows_as_the_table_holds_all_work() -> Result {
     /// Each of six clients uses these ports. The IPv6 table has 16,384 slots.
@@ -137,6 +155,8 @@ fn ten_times_as_many_flows_as_the_table_holds_all_work() -> Result {
         Ok(())
     };
     clients.iter().try_for_each(|pod| pod.netns().run(send_from_all_ports)?)?;
+    let untracked = clients.len() * PORTS.len() - udp_entries_from(lab.node(1), &clients)?;
+    ensure!((8192..=16_384).contains(&untracked), "{untracked} flows are in the table");
     request_all(&mut connections)?;
     load.stop().map(drop)
 }

@@ -40,8 +40,11 @@ pub(super) fn has_conntrack_entry(node: &Node, tuple: Tuple) -> Result<bool> {
 }
 
 fn conntrack_entry(node: &Node, tuple: Tuple) -> Result<Option<Entry>> {
-    let mut netfilter = node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER as isize))??;
-    Ok(conntrack::get(&mut netfilter, tuple)?)
+    Ok(conntrack::get(&mut open_netfilter(node)?, tuple)?)
+}
+
+fn open_netfilter(node: &Node) -> Result<NetlinkSocket> {
+    Ok(node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER as isize))??)
 }
 
 fn conntrack_count(node: &Node) -> Result<usize> {

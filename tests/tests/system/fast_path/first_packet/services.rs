@@ -63,7 +63,7 @@ fn commands_show_untracked_connections() -> Result {
     let lab = start_lab("c")?;
     let (node, endpoint) = (lab.node(1), lab.pod_ip('c', Family::V4)?.to_string());
     open_untracked(&lab, Transport::Udp, CLUSTER_IP.at(Family::V4)?)?;
-    let mut netfilter = node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER as isize))??;
+    let mut netfilter = open_netfilter(node)?;
     let mut keys = Vec::new();
     conntrack::dump(&mut netfilter, conntrack::Filter::All, |entry| keys.push(entry.key()))?;
     ensure!(keys.iter().all(|it| it.original.destination.ip() != std::net::Ipv4Addr::BROADCAST));
