@@ -2,6 +2,7 @@
 
 #include "../learn.h"
 #include "path.h"
+#include "totals.h"
 
 // A path is not rewritten while it is younger than this, because a packet that reads it meanwhile
 // causes a handover.
@@ -54,13 +55,14 @@ static __always_inline void store_service(struct flow *path, __u32 target, __u32
     store_path(path);
 }
 
-// Returns and clears the tc priority if it selects the packet for learning a path. Otherwise
+// Returns and clears the tc priority if a rule has selected the packet as a first one. Otherwise
 // returns 0.
 static __always_inline __u32 take_selection(struct __sk_buff *skb)
 {
     __u32 priority = skb->priority;
 
-    if (priority != PRIORITY_FIRST_REQUEST && priority != PRIORITY_FIRST_REPLY) {
+    if (priority != PRIORITY_FIRST_REQUEST && priority != PRIORITY_FIRST_REPLY &&
+        priority != PRIORITY_SOURCE_NAT) {
         if (!(priority & TARGET_FLAG) || !skb->ingress_ifindex)
             return 0;
         const struct control *control = lookup_control();
@@ -84,6 +86,29 @@ static __always_inline void reserve_udp_destination(const struct tuple *egress)
     add_to_port_filter(control, &server);
 }
 
+// Reserves the source port that conntrack has chosen for a connection. Conntrack does not know the
+// table, so a UDP flow there may have the same tuple, and would get the new flow's replies. That
+// flow is evicted. TCP needs no eviction: an unexpected segment causes a handover, and the SYN is
+// repeated.
+static __always_inline void reserve_translated_source(const struct tuple *egress, __u8 protocol)
+{
+    struct control *control = lookup_control();
+    struct socket_address client, server;
+    __u64 status;
+
+    if (!control)
+        return;
+    // NOLINTNEXTLINE(clang-analyzer-core.CallAndMessage): it misreads the word-wise copy.
+    set_address(&client, egress->saddr, egress->sport, protocol);
+    // NOLINTNEXTLINE(clang-analyzer-core.CallAndMessage)
+    set_address(&server, egress->daddr, egress->dport, protocol);
+    add_to_port_filter(control, &client);
+    struct connection *conn = find_connection(&client, &status);
+    if (conn && protocol == IPPROTO_UDP && !(status & CONN_HANDOVER) &&
+        is_same_address(&conn->server, &server) && claim_slot(control, conn, status))
+        conn->status = 0;
+}
+
 static __always_inline void learn_path(struct __sk_buff *skb, bool is_tunnel)
 {
     __u32 selection = take_selection(skb);
@@ -97,6 +122,10 @@ static __always_inline void learn_path(struct __sk_buff *skb, bool is_tunnel)
     if (!records || !parse_frame(skb, frame, skb->ingress_ifindex, &path.egress, &tcp_flags))
         return;
     reserve_udp_destination(&path.egress);
+    if (selection == PRIORITY_SOURCE_NAT) {
+        reserve_translated_source(&path.egress, l4_protocol(frame));
+        return;
+    }
     // Only nftables has the state for session affinity.
     if (selection & TARGET_AFFINITY_FLAG || skb->mark || skb->ingress_ifindex == skb->ifindex ||
         (l4_protocol(frame) == IPPROTO_TCP && tcp_flags != TCPHDR_SYN) ||

@@ -8,6 +8,7 @@
 #define PRIORITY_FIRST_REPLY (CONFIG(learn_priority) + 0x20)
 #define PRIORITY_HANDOVER (CONFIG(learn_priority) + 0x30)
 #define PRIORITY_EXPORT (CONFIG(learn_priority) + 0x40)
+#define PRIORITY_SOURCE_NAT (CONFIG(learn_priority) + 0x50)
 
 #define BUCKET_BITS (IPV6 ? 12 : 14)
 #define BUCKET_SLOTS 4

@@ -48,8 +48,8 @@ static __always_inline void add_to_totals(struct control *control, const struct 
     }
 }
 
-// Claims a slot that is empty or has a closed connection. Returns false if its status is no longer
-// `status`.
+// Claims a slot, and counts the connection that this evicts. Returns false if its status is no
+// longer `status`.
 static __always_inline bool claim_slot(struct control *control, struct connection *conn,
                                        __u64 status)
 {

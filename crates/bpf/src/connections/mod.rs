@@ -23,4 +23,6 @@ pub enum Signal {
     Handover = 0x30,
     /// From the agent: this packet is an [`export`] request.
     Export = 0x40,
+    /// From a rule: this packet opens a connection whose source conntrack has changed.
+    SourceNat = 0x50,
 }

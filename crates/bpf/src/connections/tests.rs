@@ -74,6 +74,7 @@ fn the_constants_have_the_same_values_in_c() {
         ("PRIORITY_FIRST_REPLY", Signal::FirstReply as u64),
         ("PRIORITY_HANDOVER", Signal::Handover as u64),
         ("PRIORITY_EXPORT", Signal::Export as u64),
+        ("PRIORITY_SOURCE_NAT", Signal::SourceNat as u64),
         ("EXPORT_FORMAT", EXPORT_FORMAT.into()),
         ("EXPORT_PING", Command::Ping as u64),
         ("EXPORT_READ", Command::Read as u64),

@@ -36,6 +36,8 @@ pub(super) fn add_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
     add("handover", handover_rule(queue));
     add("first-packets", select(Rule::default().ct_new(), Signal::FirstRequest));
     add("first-packets", select(Rule::default().first_reply(), Signal::FirstReply));
+    let translated = between_pods(Rule::default().ct_new().was_snat());
+    add("first-packets", translated.set_priority(tc_priority(Signal::SourceNat)));
 }
 
 fn handover_rule(queue: QueueExpression) -> Rule {
@@ -43,10 +45,14 @@ fn handover_rule(queue: QueueExpression) -> Rule {
     waiting.set_priority(0).queue(queue, HANDOVER_QUEUE)
 }
 
+/// Extends `rule` to match packets between pods whose tc priority is free for a signal.
+fn between_pods(rule: Rule) -> Rule {
+    rule.iif_prefix(BRIDGE).oif_prefix(BRIDGE).default_priority()
+}
+
 /// Extends `rule` to select packets between pods whose conntrack entry the agent could recreate.
 fn select(rule: Rule, signal: Signal) -> Rule {
-    let between_pods = rule.iif_prefix(BRIDGE).oif_prefix(BRIDGE).default_priority();
-    between_pods
+    between_pods(rule)
         .plain_or_dnat_connection()
         .unmarked_connection()
         .in_default_zone()

@@ -61,6 +61,11 @@ impl Rule {
         self.load_ct(NFT_CT_STATUS).mask(REG, &mask.to_ne_bytes()).equals(REG, &[0; 4])
     }
 
+    /// Matches a connection with SNAT, including a port change that has resolved a tuple clash.
+    pub fn was_snat(self) -> Self {
+        self.load_ct(NFT_CT_STATUS).mask(REG, &IPS_SRC_NAT.to_ne_bytes()).differs(REG, &[0; 4])
+    }
+
     /// Matches a connection in the default conntrack zone.
     pub fn in_default_zone(self) -> Self {
         self.load_ct(NFT_CT_ZONE).equals(REG, &[0; 2])

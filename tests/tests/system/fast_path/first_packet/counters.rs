@@ -36,7 +36,7 @@ fn find_flow(node: &Node, server: SocketAddr) -> Result<Flow> {
 #[test]
 fn all_of_100_000_short_connections_are_counted() -> Result {
     /// Each tuple is used once, because conntrack keeps only the last connection with a tuple.
-    const CLIENT_PORTS: std::ops::Range<u16> = 10_000..35_000;
+    const CLIENT_PORTS: Range<u16> = 10_000..35_000;
     let lab = start_lab("bc")?;
     for node in lab.cluster.nodes() {
         node.exec(&["sysctl", "net.netfilter.nf_conntrack_tcp_timeout_time_wait=3600"])?;

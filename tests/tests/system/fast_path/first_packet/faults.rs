@@ -1,6 +1,6 @@
 //! Untracked connections survive a missing agent, constant rule changes and a full table.
 
-use std::net::{TcpStream, UdpSocket};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -136,7 +136,7 @@ fn udp_entries_from(node: &Node, pods: &[Pod]) -> Result<usize> {
 #[test]
 fn ten_times_as_many_flows_as_the_table_holds_all_work() -> Result {
     /// Each of six clients uses these ports. The IPv6 table has 16,384 slots.
-    const PORTS: std::ops::Range<u16> = 32_768..60_768;
+    const PORTS: Range<u16> = 32_768..60_768;
     let lab = start_lab("c")?;
     let clients = lab.cluster.add_pods_on(&[1; 6])?;
     for node in lab.cluster.nodes() {
@@ -145,16 +145,7 @@ fn ten_times_as_many_flows_as_the_table_holds_all_work() -> Result {
     }
     let mut connections = open_each_kind(&lab)?;
     let (load, to) = (start_load(&lab, 'b')?, CLUSTER_IP.at(Family::V6)?);
-    let send_from_all_ports = || -> Result {
-        for port in PORTS {
-            let socket = UdpSocket::bind(("::", port))?;
-            socket.connect(to)?;
-            socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
-            Connection::Udp(socket).request().with_context(|| format!("from port {port}"))?;
-        }
-        Ok(())
-    };
-    clients.iter().try_for_each(|pod| pod.netns().run(send_from_all_ports)?)?;
+    clients.iter().try_for_each(|pod| request_from_udp_ports(&pod.netns(), PORTS, to))?;
     let untracked = clients.len() * PORTS.len() - udp_entries_from(lab.node(1), &clients)?;
     ensure!((8192..=16_384).contains(&untracked), "{untracked} flows are in the table");
     request_all(&mut connections)?;

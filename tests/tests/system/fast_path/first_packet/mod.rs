@@ -7,7 +7,8 @@ mod faults;
 mod services;
 mod tcp;
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
+use std::ops::Range;
 
 use anyhow::Context;
 use nix::libc::NETLINK_NETFILTER;
@@ -88,4 +89,19 @@ pub(crate) fn open_untracked_from(
 fn open_each_kind(lab: &Lab) -> Result<Vec<Connection>> {
     let open = |(family, transport)| open_untracked(lab, transport, CLUSTER_IP.at(family)?);
     KINDS.into_iter().map(open).collect()
+}
+
+/// Sends one request from each of the pod's UDP `ports`. Each must get its reply.
+fn request_from_udp_ports(pod: &Netns, ports: Range<u16>, to: SocketAddr) -> Result {
+    pod.run(|| {
+        for port in ports {
+            let socket = UdpSocket::bind((Family::of(to.ip()).unspecified(), port))?;
+            socket.connect(to)?;
+            socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+            Connection::Udp(socket)
+                .request()
+                .with_context(|| format!("from port {port} to {to}"))?;
+        }
+        Ok(())
+    })?
 }

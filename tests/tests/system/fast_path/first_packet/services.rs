@@ -21,7 +21,8 @@ fn count_by_server(
     lab.pod('a').run(|| {
         let mut counts = BTreeMap::new();
         for _ in 0..count {
-            let reply = Connection::open(transport, to, WAIT_TIMEOUT)?.request()?;
+            let mut connection = Connection::open(transport, to, WAIT_TIMEOUT)?;
+            let reply = connection.request().with_context(|| format!("{connection:?} to {to}"))?;
             *counts.entry(reply.server).or_default() += 1;
         }
         Ok(counts)
@@ -130,6 +131,23 @@ fn udp_flows_leave_a_removed_endpoint_and_tcp_connections_stay() -> Result {
             })?;
         } else {
             ensure!(connection.request()?.server == "b");
+        }
+    }
+    Ok(())
+}
+
+/// Flows from one port to a Service and to its endpoint clash, so conntrack gives the second a random
+/// source port. An untracked flow may already have that port, or may take it later.
+#[test]
+fn udp_flows_whose_source_port_conntrack_changes_get_their_replies() -> Result {
+    let lab = start_lab("c")?;
+    for family in Family::ALL {
+        let (client, service) = (lab.pod('a'), CLUSTER_IP.at(family)?);
+        let endpoint = SocketAddr::new(lab.pod_ip('c', family)?, ECHO_PORT);
+        open_untracked(&lab, Transport::Udp, endpoint)?;
+        for ports in [40_000..44_000, 44_000..48_000] {
+            request_from_udp_ports(&client, ports, endpoint)?;
+            request_from_udp_ports(&client, 40_000..40_200, service)?;
         }
     }
     Ok(())
