@@ -162,8 +162,11 @@ done | awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
 done
 (cd "$initramfs_root" && find . | busybox cpio -o -H newc) >"$share/initramfs" 2>/dev/null
 
+# A CPU that is stuck for two minutes stops the VM with a stack trace. Under QEMU 7.2, all CPUs can
+# get stuck on the jump instruction of a static key.
+cmdline="console=$console quiet mitigations=off panic=-1 softlockup_panic=1 watchdog_thresh=60 weft.vm"
 "${qemu[@]}" -m "${VM_MEMORY:-2G}" -nodefaults -no-reboot -display none -serial "file:$share/console" \
-    -kernel "$image" -initrd "$share/initramfs" -append "console=$console quiet mitigations=off panic=-1 weft.vm" \
+    -kernel "$image" -initrd "$share/initramfs" -append "$cmdline" \
     -fsdev "local,id=files,path=$files,security_model=none,readonly=on,multidevs=remap" \
     -device virtio-9p-pci,fsdev=files,mount_tag=files \
     -fsdev "local,id=logs,path=$logs,security_model=none" \
@@ -171,7 +174,7 @@ done
 tail -n +1 -f --pid=$! "$share/output"
 wait $! || die "QEMU failed"
 [ -s "$share/code" ] || {
-    tail -n 30 "$share/console" >&2
+    tail -n 80 "$share/console" >&2
     die "the VM stopped before the command finished: see above; if it ran out of memory, set VM_MEMORY=4G"
 }
 exit "$(cat "$share/code")"
