@@ -204,6 +204,8 @@ impl Swim {
             Input::MemberTable { from, alive, member_states } => {
                 self.merge_view(from, alive, &member_states)
             }
+            // A peer's membership view may already have moved this node to a later session.
+            Input::NewSession(session) if session <= self.me().session => Ok(()),
             Input::NewSession(session) => {
                 let id = SwimId { session, rejoins: 0, ..self.me() };
                 self.foca.change_identity(id, &mut self.out).map_err(|e| e.to_string())
@@ -364,16 +366,16 @@ impl Swim {
         self.drain_output(now);
     }
 
-    /// Re-adds dead members that foca has removed after a day, if a record of the same session
-    /// still exists. They stay dead for another day. Otherwise they would count as unknown and get
-    /// an announcement every second.
+    /// Re-adds dead members that foca has removed after a day, if a record of the same or an
+    /// earlier session still exists. They stay dead for another day. Otherwise they would count as
+    /// unknown and get an announcement every second.
     fn restore_dead(&mut self, now: Instant, known: &[(NodeId, u64)]) {
         if self.announces.removed.is_empty() {
             return;
         }
         let known: BTreeSet<_> = known.iter().copied().collect_tree();
         let mut dead = std::mem::take(&mut self.announces.removed);
-        dead.retain(|id| known.contains(&(id.node, id.session)));
+        dead.retain(|id| known.range((id.node, 0)..=(id.node, id.session)).next().is_some());
         let dead: Vec<_> = dead.into_iter().map(Member::down).collect();
         let _ = self.apply_updates(&dead, false);
         self.drain_output(now);

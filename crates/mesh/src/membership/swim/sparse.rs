@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use foca::{AccumulatingRuntime, Codec, Foca, Member, Message, State, Timer};
+use foca::{AccumulatingRuntime, Codec, Foca, Identity, Member, Message, State, Timer};
 use rand10::SeedableRng;
 use rand10::rngs::SmallRng;
 use rand10::seq::{IteratorRandom, SliceRandom};
@@ -263,7 +263,26 @@ impl Swim {
             }
             trusted || !is_dead
         });
+        if let Some(own) = updates.iter().find(|update| update.id().node == me.node) {
+            self.supersede_dead_identity(*own.id())?;
+        }
         self.apply_updates(&updates, false)
+    }
+
+    /// Rejoins as the successor of `dead`, a SWIM identity of this node, if that identity outranks
+    /// the current one. It stems from a clone, or from an earlier run whose clock was ahead. Peers
+    /// ignore all lower identities, and foca only refutes the death of the current one.
+    ///
+    /// Node records do not always reveal the later session, because this node's own record
+    /// overrides the other one as soon as this node connects.
+    fn supersede_dead_identity(&mut self, dead: SwimId) -> Result<(), String> {
+        match dead.rejoins.checked_add(1) {
+            Some(rejoins) if dead.win_addr_conflict(&self.me()) => {
+                let id = SwimId { rejoins, ..dead };
+                self.foca.change_identity(id, &mut self.out).map_err(|e| e.to_string())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Replaces the whole state with a peer's view, and rejoins under a new SWIM identity.

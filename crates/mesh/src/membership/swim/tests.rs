@@ -160,6 +160,8 @@ fn dead_member_with_a_record_stays_dead_after_a_day() {
     };
     let same = announce_after_a_day(&[(id(2), 5), (id(3), 5)]);
     assert_eq!(same, (vec![id(3)], Some(Liveness::Dead)));
+    let earlier = announce_after_a_day(&[(id(2), 4)]);
+    assert_eq!(earlier, (vec![], Some(Liveness::Dead)), "the member had superseded a clone");
     assert_eq!(announce_after_a_day(&[(id(2), 6)]), (vec![id(2)], None), "a new session");
 }
 
@@ -181,6 +183,36 @@ fn probing_continues_in_a_new_session_without_incoming_packets() {
     let now = world.now;
     world.nodes.get_mut(&id(1)).unwrap().handle(now, Input::NewSession(2)).unwrap();
     world.run_until(Duration::from_secs(20), |w| w.liveness(1, 2) == Some(Liveness::Dead));
+}
+
+#[test]
+fn node_supersedes_a_dead_later_session_of_itself() {
+    let mut world = World::new(3);
+    let seen_as = |w: &World, liveness| [1, 3].iter().all(|n| w.liveness(*n, 2) == Some(liveness));
+    world.run_until(Duration::from_secs(10), |w| seen_as(w, Liveness::Alive));
+    let clone = Member::down(SwimId { node: id(2), session: 9, rejoins: 3 });
+    world.nodes.get_mut(&id(1)).unwrap().apply_updates(&[clone], true).unwrap();
+    world.run_until(Duration::from_secs(10), |w| seen_as(w, Liveness::Dead));
+    let member_states = world.nodes[&id(1)].member_states().to_vec();
+    let original = world.nodes.get_mut(&id(2)).unwrap();
+    let view = Input::MemberTable { from: id(1), alive: 2, member_states };
+    for input in [view.clone(), view, Input::NewSession(5)] {
+        original.handle(world.now, input).unwrap();
+        assert_eq!(original.me(), SwimId { node: id(2), session: 9, rejoins: 4 });
+    }
+    world.run_until(Duration::from_secs(10), |w| seen_as(w, Liveness::Alive));
+}
+
+#[test]
+fn live_earlier_or_maximal_identity_is_not_superseded() {
+    for (session, rejoins, down) in [(9, 0, false), (4, 7, true), (9, u32::MAX, true)] {
+        let mut swim = Swim::new(id(1), 5, 1);
+        let before = swim.me();
+        let state = MemberState { node: id(1), session, rejoins, incarnation: 0, down };
+        let view = Input::MemberTable { from: id(2), alive: 2, member_states: vec![state] };
+        swim.handle(Instant::now(), view).unwrap();
+        assert_eq!(swim.me(), before);
+    }
 }
 
 /// Returns how often a live member was declared dead during one hour in a full mesh.
