@@ -56,6 +56,11 @@ pub(super) struct TcState {
 }
 
 impl TcState {
+    /// Returns true if any of weft's programs is attached to the device.
+    pub(super) fn has_programs(&self) -> bool {
+        self.programs != [None; 4]
+    }
+
     fn has_clsact(&self) -> bool {
         self.ingress_qdisc.as_deref() == Some("clsact")
     }
@@ -138,7 +143,7 @@ pub(super) fn plan_changes(
         }
     }
     for (index, tc) in devices {
-        if !is_eligible(index) && tc.programs != [None; 4] {
+        if !is_eligible(index) && tc.has_programs() {
             out.insert(*index, Change::Detach);
         }
     }

@@ -318,7 +318,7 @@ impl FastPath {
                 Err(error) if error.errno == nix::libc::ENODEV => {}
                 Err(error) => {
                     let had_programs =
-                        devices.get(&index).is_some_and(|tc| tc.programs != [None; 4]);
+                        devices.get(&index).is_some_and(attach::TcState::has_programs);
                     let _pause =
                         had_programs.then(|| self.flows.prepare_filter_change(Change::Detach));
                     // A previous agent's programs would keep using flows that nothing invalidates.

@@ -63,7 +63,12 @@ impl Rule {
 
     /// Matches a connection with SNAT, including a port change that has resolved a tuple clash.
     pub fn was_snat(self) -> Self {
-        self.load_ct(NFT_CT_STATUS).mask(REG, &IPS_SRC_NAT.to_ne_bytes()).differs(REG, &[0; 4])
+        self.has_ct_status(IPS_SRC_NAT)
+    }
+
+    /// Matches a connection that has any of these `IPS_*` status bits.
+    pub fn has_ct_status(self, bits: u32) -> Self {
+        self.load_ct(NFT_CT_STATUS).mask(REG, &bits.to_ne_bytes()).differs(REG, &[0; 4])
     }
 
     /// Matches a connection in the default conntrack zone.

@@ -6,7 +6,7 @@ use weft_proto::Family;
 
 use super::expr::{REG, Rule};
 use crate::conntrack::uapi::IPS_DST_NAT;
-use crate::uapi::{NF_NAT_RANGE_PROTO_RANDOM_FULLY, NF_NAT_RANGE_PROTO_SPECIFIED, NFT_CT_STATUS};
+use crate::uapi::{NF_NAT_RANGE_PROTO_RANDOM_FULLY, NF_NAT_RANGE_PROTO_SPECIFIED};
 
 /// How masquerading chooses the source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub enum PortSelection {
 impl Rule {
     /// Matches a connection that has been DNATed.
     pub fn was_dnat(self) -> Self {
-        self.load_ct(NFT_CT_STATUS).mask(REG, &IPS_DST_NAT.to_ne_bytes()).differs(REG, &[0; 4])
+        self.has_ct_status(IPS_DST_NAT)
     }
 
     /// Applies DNAT to the address and port in the given registers.

@@ -121,14 +121,10 @@ impl Connections {
         for table in &self.tables {
             let mut open = Vec::new();
             for (index, connection) in table.connections().filter(|(_, it)| select(&to_entry(it))) {
-                if !(connection.status.is_closed()
-                    && self.remove(
-                        table,
-                        index,
-                        &connection,
-                        Removal::Evicted(connection.has_reply().into()),
-                    ))
-                {
+                let removal = Removal::Evicted(connection.has_reply().into());
+                let is_removed = connection.status.is_closed()
+                    && self.remove(table, index, &connection, removal);
+                if !is_removed {
                     open.push(index);
                 }
             }
