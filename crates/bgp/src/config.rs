@@ -77,13 +77,35 @@ impl PeerConfig {
         require(bfd.multiplier >= 2, "the BFD multiplier must be at least 2")
     }
 
+    pub(crate) fn is_ibgp(&self) -> bool {
+        self.local_asn == self.peer_asn
+    }
+
+    /// Returns the next hop for the address family that the TCP connection does not use.
+    pub(crate) fn other_family_next_hop(&self) -> Option<IpAddr> {
+        self.next_hops.iter().copied().find(|ip| {
+            ip.is_ipv4() != self.address.is_ipv4()
+                && is_unicast(*ip)
+                && !ip.is_loopback()
+                && !is_ipv6_link_local(*ip)
+        })
+    }
+
+    /// Returns true if the settings differ only in ways that the router cannot see.
+    pub(crate) fn is_same_session(&self, other: &Self) -> bool {
+        let normalize = |config: &Self| Self {
+            name: String::new(),
+            next_hops: config.other_family_next_hop().into_iter().collect(),
+            ..config.clone()
+        };
+        normalize(self) == normalize(other)
+    }
+
     fn validate_addresses(&self) -> Result<(), String> {
-        let is_unicast =
-            |ip: IpAddr| !ip.is_unspecified() && !ip.is_multicast() && ip == ip.to_canonical();
         require(is_unicast(self.address.ip()), "the peer address must be a unicast address")?;
         require(self.address.port() != 0, "the peer port must not be 0")?;
         require(
-            !matches!(self.address.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local()),
+            !is_ipv6_link_local(self.address.ip()),
             "IPv6 link-local peer addresses are not supported",
         )?;
         require(
@@ -92,6 +114,14 @@ impl PeerConfig {
         )?;
         require(!self.router_id.is_unspecified(), "the router ID must not be 0.0.0.0")
     }
+}
+
+fn is_unicast(ip: IpAddr) -> bool {
+    !ip.is_unspecified() && !ip.is_multicast() && ip == ip.to_canonical()
+}
+
+fn is_ipv6_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 fn require(is_valid: bool, message: &str) -> Result<(), String> {
