@@ -68,6 +68,9 @@ if [ "$purpose" = test ]; then
     [ -d /usr/share/fonts/truetype/dejavu ] || missing+=(fonts-dejavu-core)
     need tcpdump tcpdump
     need ethtool ethtool
+    # The routers of the BGP tests.
+    need bird2 bird birdc
+    need frr vtysh
     need podman podman
     # For .ci/run.
     need make make
@@ -122,4 +125,13 @@ if ! { apt_get update && apt_get install -y --no-install-recommends "${missing[@
     cat "$log" >&2
     echo "setup: could not install ${missing[*]}" >&2
     exit 1
+fi
+# Debian starts a routing daemon when it installs one, but the tests run their own instances.
+if [ -d /run/systemd/system ]; then
+    for package in "${missing[@]}"; do
+        case $package in
+        bird2) "${root[@]}" systemctl disable --now bird ;;
+        frr) "${root[@]}" systemctl disable --now frr ;;
+        esac
+    done
 fi
