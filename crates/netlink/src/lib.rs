@@ -11,6 +11,7 @@ pub mod dump_retry;
 pub mod events;
 pub mod generic;
 pub mod nft;
+pub mod packet_socket;
 pub mod queue;
 pub mod request;
 pub mod route;

@@ -41,6 +41,7 @@ pub fn nfgen_header(w: &mut Writer, family: u8, resource: u16) {
 pub struct Batch<'a> {
     socket: &'a mut NetlinkSocket,
     table: &'a str,
+    family: u8,
     w: Writer,
 }
 
@@ -51,13 +52,17 @@ impl<'a> Batch<'a> {
         w.message(NFNL_MSG_BATCH_BEGIN, 0, seq, |w| {
             nfgen_header(w, 0, NFNL_SUBSYS_NFTABLES.into());
         });
-        Self { socket, table, w }
+        Self { socket, table, family: NFPROTO_INET, w }
     }
 
-    /// Adds a message for the batch's table in the `inet` family. `body` writes the attributes
-    /// after the table name.
+    /// Sets the family of the batch's table, which is `inet` by default.
+    pub fn with_family(self, family: u8) -> Self {
+        Self { family, ..self }
+    }
+
+    /// Adds a message for the batch's table. `body` writes the attributes after the table name.
     pub fn add(&mut self, kind: u8, flags: u16, body: impl FnOnce(&mut Writer)) {
-        self.add_in_family(kind, flags, NFPROTO_INET, body);
+        self.add_in_family(kind, flags, self.family, body);
     }
 
     /// Adds an nftables message for the batch's table in `family`. `body` writes the attributes
@@ -136,11 +141,17 @@ impl ElementChunks {
 }
 
 pub fn write_chain(w: &mut Writer, name: &str, hook: Option<&Hook>) {
+    write_device_chain(w, name, hook, None);
+}
+
+/// Like [`write_chain`], with the interface that a base chain of the `netdev` family needs.
+pub fn write_device_chain(w: &mut Writer, name: &str, hook: Option<&Hook>, device: Option<&str>) {
     w.attr_str(3, name);
     if let Some(hook) = hook {
         w.nest(4, |w| {
             w.attr_be32(1, hook.hook);
             w.attr_be32(2, hook.priority.cast_unsigned());
+            device.into_iter().for_each(|name| w.attr_str(NFTA_HOOK_DEV, name));
         });
         w.attr_be32(5, 1);
         w.attr_str(7, &hook.kind);

@@ -71,6 +71,14 @@ impl Rule {
         self.load_ct(NFT_CT_STATUS).mask(REG, &bits.to_ne_bytes()).differs(REG, &[0; 4])
     }
 
+    /// Matches the original direction of a connection without NAT.
+    pub fn plain_original_direction(self) -> Self {
+        self.load_ct(NFT_CT_STATUS)
+            .mask(REG, &IPS_NAT_MASK.to_ne_bytes())
+            .equals(REG, &[0; 4])
+            .in_direction(false)
+    }
+
     /// Matches a connection in the default conntrack zone.
     pub fn in_default_zone(self) -> Self {
         self.load_ct(NFT_CT_ZONE).equals(REG, &[0; 2])

@@ -1,5 +1,6 @@
 //! nftables over netlink: transactions, rule expressions, and value types for the parts of a table.
 
+pub mod arp;
 mod balance;
 pub mod batch;
 mod ct;
@@ -8,6 +9,8 @@ pub mod fib;
 pub mod nat;
 pub mod ndp;
 pub mod queue;
+mod steer;
+pub mod table;
 pub mod trace;
 pub mod tunnel;
 pub mod tuple;

@@ -1,10 +1,10 @@
 //! NAT expressions.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use weft_proto::Family;
 
-use super::expr::{REG, Rule};
+use super::expr::{REG, Rule, octets};
 use crate::conntrack::uapi::IPS_DST_NAT;
 use crate::uapi::{NF_NAT_RANGE_PROTO_RANDOM_FULLY, NF_NAT_RANGE_PROTO_SPECIFIED};
 
@@ -41,6 +41,30 @@ impl Rule {
             w.attr_be32(3, REG);
             w.attr_be32(7, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
         })
+    }
+
+    /// Applies DNAT to this address, and keeps the port.
+    pub fn dnat_to(self, address: IpAddr) -> Self {
+        self.load_immediate(REG, &octets(address)).expr("nat", |w| {
+            w.attr_be32(1, 1);
+            w.attr_be32(2, Family::of(address).af_number().into());
+            w.attr_be32(3, REG);
+        })
+    }
+
+    /// Applies SNAT to this address, with a random port or ICMP identifier in `first..=last`.
+    pub fn snat_to_ports(self, address: IpAddr, first: u16, last: u16) -> Self {
+        self.load_immediate(REG, &octets(address))
+            .load_immediate(REG + 4, &first.to_be_bytes())
+            .load_immediate(REG + 8, &last.to_be_bytes())
+            .expr("nat", |w| {
+                w.attr_be32(1, 0);
+                w.attr_be32(2, Family::of(address).af_number().into());
+                w.attr_be32(3, REG);
+                w.attr_be32(5, REG + 4);
+                w.attr_be32(6, REG + 8);
+                w.attr_be32(7, NF_NAT_RANGE_PROTO_RANDOM_FULLY | NF_NAT_RANGE_PROTO_SPECIFIED);
+            })
     }
 
     /// Masquerades: the source becomes an address of the output interface.

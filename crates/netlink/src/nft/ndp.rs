@@ -30,40 +30,68 @@ pub struct Advertisement {
 impl Rule {
     /// Replies to an IPv6 neighbor solicitation with an advertisement. Duplicate address detection
     /// carries no MAC, and gets no reply.
-    pub fn advertise(self, Advertisement { mac, overrides }: Advertisement) -> Self {
+    pub fn advertise(self, advertisement: Advertisement) -> Self {
+        let option = [&TARGET_MAC_OPTION[..], &advertisement.mac].concat();
+        self.solicitation(32)
+            .load_transport(OPTION_OFFSET, 2)
+            .equals(REG, &SOURCE_MAC_OPTION)
+            .set_payload(NFT_PAYLOAD_TRANSPORT_HEADER, OPTION_OFFSET, &option)
+            .reply_with(advertisement)
+    }
+
+    /// Replies to a unicast solicitation without options, with which a host checks its cached MAC.
+    pub fn confirm_reachability(self, advertisement: Advertisement) -> Self {
+        self.solicitation(24)
+            .meta(NFT_META_PKTTYPE, REG)
+            .equals(REG, &[PACKET_HOST])
+            .reply_with(advertisement)
+    }
+
+    /// Matches an unsolicited neighbor advertisement whose IPv6 header starts with these bytes.
+    pub fn unsolicited_advertisement(self, first_word: [u8; 4]) -> Self {
+        self.load_network(0, 4)
+            .equals(REG, &first_word)
+            .icmp_type(ND_NEIGHBOR_ADVERT)
+            .load_transport(FLAGS_OFFSET, 1)
+            .mask(REG, &[ND_NA_FLAG_SOLICITED])
+            .equals(REG, &[0])
+    }
+
+    /// Loads the target address of a solicitation or advertisement into `reg`.
+    pub fn load_ndp_target(self, reg: u32) -> Self {
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, TARGET_OFFSET, 16, reg)
+    }
+
+    fn reply_with(self, Advertisement { mac, overrides }: Advertisement) -> Self {
         let flags = ND_NA_FLAG_ROUTER
             | ND_NA_FLAG_SOLICITED
             | if overrides { ND_NA_FLAG_OVERRIDE } else { 0 };
-        self.solicitation()
-            .payload(NFT_PAYLOAD_LL_HEADER, 6, 6, REG)
-            .store_payload(NFT_PAYLOAD_LL_HEADER, 0, 6)
-            .set_payload(NFT_PAYLOAD_LL_HEADER, 6, &mac)
-            .load_address(true, Family::V6, REG)
+        self.load_address(true, Family::V6, REG)
             .store_payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16)
-            .load_transport(TARGET_OFFSET, 16)
+            .load_ndp_target(REG)
             .store_payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16)
             .set_payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, &[ND_NEIGHBOR_ADVERT, 0])
             .set_payload(NFT_PAYLOAD_TRANSPORT_HEADER, FLAGS_OFFSET, &[flags, 0, 0, 0])
-            .set_payload(
-                NFT_PAYLOAD_TRANSPORT_HEADER,
-                OPTION_OFFSET,
-                &[&TARGET_MAC_OPTION[..], &mac].concat(),
-            )
+            .return_to_sender(mac)
+    }
+
+    /// Sends the frame back out of its input interface, with `mac` as the source.
+    pub(super) fn return_to_sender(self, mac: [u8; 6]) -> Self {
+        self.payload(NFT_PAYLOAD_LL_HEADER, 6, 6, REG)
+            .store_payload(NFT_PAYLOAD_LL_HEADER, 0, 6)
+            .set_payload(NFT_PAYLOAD_LL_HEADER, 6, &mac)
             .meta(NFT_META_IIF, REG)
             .expr("fwd", |w| w.attr_be32(1, REG))
     }
 
-    /// Matches a solicitation whose only option is the sender's MAC.
-    fn solicitation(self) -> Self {
+    /// Matches a solicitation of this length.
+    fn solicitation(self, len: u8) -> Self {
         // Payload length, next header, hop limit.
-        const HEADER: [u8; 4] = [0, 32, IPPROTO_ICMPV6, 255];
-        self.meta(NFT_META_PROTOCOL, REG)
-            .equals(REG, &ETH_P_IPV6.to_be_bytes())
+        let header = [0, len, IPPROTO_ICMPV6, 255];
+        self.ethertype(ETH_P_IPV6)
             .load_network(4, 4)
-            .equals(REG, &HEADER)
+            .equals(REG, &header)
             .icmp_type(ND_NEIGHBOR_SOLICIT)
-            .load_transport(OPTION_OFFSET, 2)
-            .equals(REG, &SOURCE_MAC_OPTION)
     }
 
     fn set_payload(self, base: u32, offset: u32, value: &[u8]) -> Self {

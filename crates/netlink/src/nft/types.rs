@@ -52,3 +52,7 @@ pub const PORT: u32 = 13;
 pub const MARK: u32 = 19;
 /// The `nft` data type `classid`, a tc priority.
 pub const CLASSID: u32 = 23;
+/// The `nft` data type `iface_index`.
+pub const IFINDEX: u32 = 20;
+/// The `nft` data type `ifname`.
+pub const IFNAME: u32 = 41;

@@ -61,6 +61,12 @@ pub fn set_neighbor(link: u32, address: IpAddr, mac: Mac) -> Request {
     entry.attr(NDA_LLADDR, mac).attr(NDA_PROTOCOL, RT_PROTOCOL).upsert()
 }
 
+/// Starts a request about the proxy neighbor entry for `address`.
+pub fn proxy_neighbor(kind: u16, link: u32, address: IpAddr) -> Request {
+    ndmsg(kind, Family::of(address).af_number(), link, NUD_PERMANENT, NTF_PROXY)
+        .attr(NDA_DST, address)
+}
+
 /// Starts a request about a permanent entry in the device's own FDB, not in that of its master.
 pub fn fdb_entry(kind: u16, link: u32, mac: Mac) -> Request {
     ndmsg(kind, AF_BRIDGE, link, NUD_PERMANENT, NTF_SELF).attr(NDA_LLADDR, mac)

@@ -1,0 +1,88 @@
+//! Expressions that send a packet to another node without translating it. They belong in a table of
+//! the `ip` or `ip6` family.
+
+use std::ops::Range;
+
+use weft_proto::Family;
+
+use super::expr::{REG, Rule};
+use crate::uapi::*;
+
+impl Rule {
+    /// Loads the packet's tc priority into `reg`.
+    pub fn load_priority(self, reg: u32) -> Self {
+        self.meta(NFT_META_PRIORITY, reg)
+    }
+
+    /// Loads `len` bytes into `reg`. `offset` counts from the start of the transport header.
+    pub fn load_transport_field(self, offset: u32, len: u32, reg: u32) -> Self {
+        self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, len, reg)
+    }
+
+    /// Matches the byte at `offset` from the start of the transport header.
+    pub fn transport_byte(self, offset: u32, value: u8) -> Self {
+        self.load_transport(offset, 1).equals(REG, &[value])
+    }
+
+    /// Replaces `reg` with a number in `range`: the hash of the `len` bytes that start at `reg`.
+    pub fn hash(self, reg: u32, len: u32, range: &Range<u32>, seed: u32) -> Self {
+        self.expr("hash", |w| {
+            for (kind, value) in
+                (1..).zip([reg, reg, len, range.end - range.start, seed, range.start])
+            {
+                w.attr_be32(kind, value);
+            }
+        })
+    }
+
+    /// Deletes the key that starts at `key` from a dynamic set. For a map, the kernel requires the
+    /// register of a value, which it ignores.
+    pub fn delete_from_set(self, set: &str, key: u32, value: Option<u32>) -> Self {
+        self.expr("dynset", |w| {
+            w.attr_str(1, set);
+            w.attr_be32(3, NFT_DYNSET_OP_DELETE);
+            w.attr_be32(4, key);
+            value.into_iter().for_each(|reg| w.attr_be32(5, reg));
+        })
+    }
+
+    /// Sends an untracked copy of the packet along the route to the address in `reg`. The kernel
+    /// decrements the TTL without checking it, and sets IPv4's DF flag.
+    pub fn duplicate_via(self, reg: u32) -> Self {
+        self.expr("dup", |w| w.attr_be32(1, reg))
+    }
+
+    /// Matches a packet whose TTL or hop limit does not allow another hop.
+    pub fn ttl_expires(self, family: Family) -> Self {
+        self.load_network(if family.is_ipv6() { 7 } else { 8 }, 1).compare(REG, NFT_CMP_LTE, &[1])
+    }
+
+    /// Matches an IPv4 packet that is longer than `mtu` and lacks the DF flag.
+    pub fn needs_fragmentation(self, mtu: u16) -> Self {
+        self.load_network(6, 2)
+            .mask(REG, &IP_DF.to_be_bytes())
+            .equals(REG, &[0; 2])
+            .load_network(2, 2)
+            .compare(REG, NFT_CMP_GTE, &mtu.saturating_add(1).to_be_bytes())
+    }
+
+    /// Overwrites the IPv4 destination with [`REG`], and updates only the IP header's checksum.
+    pub fn store_ipv4_destination(self) -> Self {
+        self.expr("payload", |w| {
+            w.attr_be32(2, NFT_PAYLOAD_NETWORK_HEADER);
+            w.attr_be32(3, 16);
+            w.attr_be32(4, 4);
+            w.attr_be32(5, REG);
+            w.attr_be32(6, NFT_PAYLOAD_CSUM_INET);
+            w.attr_be32(7, 10);
+        })
+    }
+
+    /// Drops the packet and replies with ICMP "port unreachable".
+    pub fn reject_port_unreachable_in(self, family: Family) -> Self {
+        self.expr("reject", |w| {
+            w.attr_be32(1, NFT_REJECT_ICMP_UNREACH);
+            w.attr_u8(2, if family.is_ipv6() { 4 } else { 3 });
+        })
+    }
+}

@@ -1,0 +1,75 @@
+//! A non-blocking `AF_PACKET` socket for Ethernet frames. Opening one needs `CAP_NET_RAW`.
+#![allow(unsafe_code, reason = "there is no safe way to construct a link-layer socket address")]
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use nix::errno::Errno;
+use nix::libc::{self, sock_filter, sockaddr_ll};
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockType, recv, send, setsockopt, socket, sockopt,
+};
+
+use crate::socket_filter::attach_filter;
+
+const BUFFER_BYTES: usize = 2 << 20;
+
+/// A socket that is bound to one interface. It receives one EtherType, and can send any.
+#[derive(Debug)]
+pub struct PacketSocket(OwnedFd);
+
+impl PacketSocket {
+    /// Opens a socket that receives only frames with these bytes, given as offsets and values.
+    pub fn open(link: u32, ethertype: u16, required_bytes: &[(u32, u8)]) -> io::Result<Self> {
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let fd = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
+        attach_filter(fd.as_fd(), &mut build_filter(link, required_bytes))?;
+        // A user namespace does not allow this. The default size only makes bursts lossy.
+        let _ = setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES);
+        let _ = setsockopt(&fd, sockopt::SndBufForce, &BUFFER_BYTES);
+        let address = sockaddr_ll {
+            sll_family: libc::AF_PACKET as u16,
+            sll_protocol: ethertype.to_be(),
+            sll_ifindex: link.cast_signed(),
+            sll_hatype: 0,
+            sll_pkttype: 0,
+            sll_halen: 0,
+            sll_addr: [0; 8],
+        };
+        let len = size_of_val(&address) as u32;
+        // SAFETY: `address` is initialized, has the length `len`, and outlives the call.
+        Errno::result(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), len) })?;
+        Ok(Self(fd))
+    }
+
+    /// Sends a frame, including its Ethernet header.
+    pub fn send(&self, frame: &[u8]) -> io::Result<()> {
+        Ok(send(self.0.as_raw_fd(), frame, MsgFlags::empty()).map(drop)?)
+    }
+
+    /// Returns the next queued frame, if there is one.
+    pub fn receive<'a>(&self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
+        recv(self.0.as_raw_fd(), buffer, MsgFlags::empty()).ok().map(|len| &buffer[..len])
+    }
+}
+
+/// Builds a classic BPF filter. It also drops the frames of VLANs on top of the interface, which
+/// belong to other networks: the kernel has assigned them to another interface or another host.
+fn build_filter(link: u32, required_bytes: &[(u32, u8)]) -> Vec<sock_filter> {
+    use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET};
+    let op = |code: u32, k| sock_filter { code: code as u16, jt: 0, jf: 0, k };
+    let require = |offset, value, is_equal: bool| {
+        let compare = sock_filter {
+            jt: is_equal.into(),
+            jf: (!is_equal).into(),
+            ..op(BPF_JMP | BPF_JEQ | BPF_K, value)
+        };
+        [op(BPF_LD | BPF_B | BPF_ABS, offset), compare, op(BPF_RET | BPF_K, 0)]
+    };
+    let metadata = |field: i32| (libc::SKF_AD_OFF + field).cast_unsigned();
+    (required_bytes.iter().flat_map(|&(offset, value)| require(offset, value.into(), true)))
+        .chain(require(metadata(libc::SKF_AD_IFINDEX), link, true))
+        .chain(require(metadata(libc::SKF_AD_PKTTYPE), libc::PACKET_OTHERHOST.into(), false))
+        .chain([op(BPF_RET | BPF_K, u32::MAX)])
+        .collect()
+}
