@@ -38,16 +38,24 @@ fn generate_key() -> Result<String, KubeError> {
 }
 
 impl Kube {
+    /// Returns the data of a Secret in weft's namespace.
+    pub async fn secret_data(
+        &self,
+        name: &str,
+    ) -> Result<Option<BTreeMap<String, ByteString>>, KubeError> {
+        let secrets: Api<Secret> = Api::namespaced(self.client(), self.namespace());
+        Ok(self.request(GET, secrets.get(name)).await?.data)
+    }
+
     /// Returns the cluster keys in the `weft` Secret, or `None` if the Secret does not exist.
     pub async fn keys(&self) -> Result<Option<Vec<String>>, KubeError> {
-        let secrets: Api<Secret> = Api::namespaced(self.client(), self.namespace());
-        let found = self.request(GET, secrets.get(OBJECT_NAME)).await;
-        let secret = match found {
-            Ok(secret) => secret,
+        let found = self.secret_data(OBJECT_NAME).await;
+        let data = match found {
+            Ok(data) => data,
             Err(KubeError::NotFound(_)) => return Ok(None),
             Err(error) => return Err(error),
         };
-        parse_secret(secret.data.as_ref()).map(Some).map_err(|why| {
+        parse_secret(data.as_ref()).map(Some).map_err(|why| {
             KubeError::Other(
                 200,
                 format!(

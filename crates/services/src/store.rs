@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_kube::watch::Update;
+use weft_kube::watch::{ListProgress, Update};
 use weft_proto::Family;
 
 use crate::compile::{LocalNode, Slice, compile};
@@ -34,44 +34,6 @@ pub(crate) struct Store {
     node_list: ListProgress,
 }
 
-/// Detects the objects that were deleted while a collection was not being watched.
-#[derive(Default)]
-struct ListProgress {
-    /// The known objects that the current list has not included yet.
-    unconfirmed: BTreeSet<String>,
-    has_completed: bool,
-}
-
-impl ListProgress {
-    /// Converts an update to the names of the changed objects, each with its new state.
-    fn changes<'a, T>(
-        &mut self,
-        update: Update<T>,
-        known: impl Iterator<Item = &'a String>,
-        metadata: fn(&T) -> &Metadata,
-    ) -> Vec<(String, Option<T>)> {
-        let mut confirm = |object: T| {
-            let name = metadata(&object).qualified_name();
-            self.unconfirmed.remove(&name);
-            (name, Some(object))
-        };
-        match update {
-            Update::Items(objects) => objects.into_iter().map(confirm).collect(),
-            Update::Put(object) | Update::Fetched(object) => vec![confirm(object)],
-            Update::Deleted(object) => vec![(metadata(&object).qualified_name(), None)],
-            Update::Begin(_) => {
-                self.unconfirmed = known.cloned().collect();
-                Vec::new()
-            }
-            Update::End(_) => {
-                self.has_completed = true;
-                std::mem::take(&mut self.unconfirmed).into_iter().map(|name| (name, None)).collect()
-            }
-            Update::Alive(_) | Update::Failed(_) => Vec::new(),
-        }
-    }
-}
-
 impl Store {
     pub(crate) fn new(node: LocalNode) -> Self {
         Self { node, ..Self::default() }
@@ -84,8 +46,9 @@ impl Store {
     }
 
     pub(crate) fn update_services(&mut self, update: Update<Service>) {
-        for (name, service) in
-            self.service_list.changes(update, self.services.keys(), |it| &it.metadata)
+        for (name, service) in self
+            .service_list
+            .changes(update, self.services.keys(), |it| it.metadata.qualified_name())
         {
             match service {
                 Some(service) => self.services.insert(name.clone(), Box::new(service)),
@@ -96,8 +59,9 @@ impl Store {
     }
 
     pub(crate) fn update_slices(&mut self, update: Update<EndpointSlice>) {
-        for (name, slice) in
-            self.slice_list.changes(update, self.slice_owners.keys(), |it| &it.metadata)
+        for (name, slice) in self
+            .slice_list
+            .changes(update, self.slice_owners.keys(), |it| it.metadata.qualified_name())
         {
             if let Some(owner) = self.slice_owners.remove(&name) {
                 self.slices.remove(&(owner.clone(), name.clone()));
@@ -116,7 +80,9 @@ impl Store {
     pub(crate) fn update_cidrs(&mut self, update: Update<ServiceCidr>) {
         // Services work without this API, which Kubernetes before 1.33 lacks.
         self.cidr_list.has_completed |= matches!(update, Update::Failed(_));
-        for (name, object) in self.cidr_list.changes(update, self.cidrs.keys(), |it| &it.metadata) {
+        for (name, object) in
+            self.cidr_list.changes(update, self.cidrs.keys(), |it| it.metadata.qualified_name())
+        {
             self.cidrs.remove(&name);
             if let Some(object) = object {
                 let cidrs = object.spec.cidrs.iter().filter_map(|text| text.parse().ok());
@@ -127,7 +93,9 @@ impl Store {
 
     /// Applies an update of this node's Node. A deleted Node keeps its last zone and addresses.
     pub(crate) fn update_node(&mut self, update: Update<Node>) {
-        for (_, object) in self.node_list.changes(update, [].iter(), |it| &it.metadata) {
+        for (_, object) in
+            self.node_list.changes(update, [].iter(), |it| it.metadata.qualified_name())
+        {
             self.is_node_draining = object.as_ref().is_none_or(|node| {
                 node.metadata.deletion_timestamp.is_some()
                     || node.spec.taints.iter().any(|taint| taint.key == AUTOSCALER_TAINT)

@@ -3,6 +3,7 @@
 
 mod client;
 mod cursor;
+mod progress;
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +16,13 @@ use tokio::time::timeout;
 
 pub use client::{ObservedClient, Outcome, RequestObserver};
 pub use cursor::Failure;
+pub use progress::ListProgress;
 
 use self::cursor::{Cursor, Query};
 use super::{KubeError, format_error_chain, timing};
 
+/// Maximum delay between attempts to watch a [paged](Collection::paged) collection.
+const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// Timeout for one page of a list, and for the start of a watch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum duration of a watch, in seconds. Each watch is restarted after a random time between
@@ -51,6 +55,28 @@ pub struct Collection {
 }
 
 impl Collection {
+    /// Describes a whole collection that is listed in pages. That bypasses the server's cache, whose
+    /// state may be older than what a restarted agent has already applied.
+    pub fn paged(path: &'static str) -> Self {
+        Self {
+            path,
+            alternate_path: None,
+            resource: path.rsplit('/').next().unwrap_or_default(),
+            fields: None,
+            large: true,
+            metadata_only: false,
+            max_backoff: DEFAULT_MAX_BACKOFF,
+        }
+    }
+
+    /// Describes all EndpointSlices.
+    pub fn endpoint_slices() -> Self {
+        Self {
+            alternate_path: Some("/apis/discovery.k8s.io/v1beta1/endpointslices"),
+            ..Self::paged("/apis/discovery.k8s.io/v1/endpointslices")
+        }
+    }
+
     /// Switches to the other API version. Returns false if there is none.
     fn switch_version(&mut self) -> bool {
         let Some(other) = &mut self.alternate_path else { return false };
