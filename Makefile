@@ -17,6 +17,7 @@
 #   make bench-check [RENEW=1]    check for performance regressions against the baseline
 #   make bench-compare FROM=v0.1.0   CNI ADD and pod-to-pod traffic, compared with that version
 #   make bench-ui                 overhead of the web UI and of listing flows
+#   make bench-load-balancer      the load balancer with 1,000 addresses, compared with one
 #   make bench-policy             overhead of 10,000 network policies over 10,000 pods
 #   make bench-services [ARGS=scaling]   the service proxy, compared with kube-proxy and at scale
 #   make bench-scale [ARGS="mesh --nodes 10,100"]   scale to 5,000 nodes; results in docs/scale/
@@ -78,7 +79,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: pictures bench-compare bench-ui release-check test-kernels test-quick build-tests bpf bpf-check
+.PHONY: pictures bench-compare bench-ui bench-load-balancer release-check test-kernels test-quick build-tests bpf bpf-check
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -195,12 +196,13 @@ upgrade-fixture:
 	    WEFT_FIXTURE=$(or $(NAME),$(FROM),baseline) $(CARGO_TEST) --test system -- \
 	    --ignored --exact --nocapture upgrade_state::record
 
-pictures: UI := ui::pictures
-bench-ui: UI := ui::costs ui::live ui::large ui::flows::fifty
-pictures bench-ui:
+pictures: TESTS := ui::pictures
+bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty
+bench-load-balancer: TESTS := load_balancer::scale
+pictures bench-ui bench-load-balancer:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
-	$(CARGO_TEST) --test system -- $(UI) --include-ignored --nocapture --test-threads 1
+	$(CARGO_TEST) --test system -- $(TESTS) --include-ignored --nocapture --test-threads 1
 
 # Without SEEDS, runs as many seeds as fit in SECONDS. A failure prints the command to replay it.
 # LONG=1 adds minutes to the build, which pays off in a run of several hours.

@@ -21,6 +21,7 @@ SECTIONS {
         *(.text.*weft_diagnose*)
         /* Off by default */
         *(.text.*weft_services*)
+        *(.text.*weft_balancer* .text.*weft_bgp* .text.*weft_layer2*)
         *(.text.*core..fmt..Debug*)
     }
 } INSERT AFTER .text;

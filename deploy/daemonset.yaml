@@ -57,7 +57,7 @@ rules:
     resources: [namespaces]
     verbs: [get, list, watch]
   # Services, listed on demand for `agent flows`, `agent trace` and `agent policy explain`. This and
-  # the next two resources are watched only for SERVICE_PROXY.
+  # the next two resources are watched only for SERVICE_PROXY and the load balancer.
   - apiGroups: [""]
     resources: [services]
     verbs: [list, watch]
@@ -69,6 +69,19 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
     verbs: [list, watch]
+  # The load balancer assigns addresses to Services. This and the next two rules can be removed if
+  # it is off: see SECURITY.md, "Load balancer".
+  - apiGroups: [""]
+    resources: [services/status]
+    verbs: [patch]
+  # The load balancer's optional custom resources (crds.yaml).
+  - apiGroups: [weft.io]
+    resources: [addresspools, bgprouters, egressips]
+    verbs: [list, watch]
+  # Each node records its share of an egress IP's ports.
+  - apiGroups: [weft.io]
+    resources: [egressips/status]
+    verbs: [patch]
   # The cluster's pod CIDR, read at a node's first start if IPALLOC_RANGE is not set. The flannel
   # and Canal ConfigMaps are read only with TAKEOVER. This is not a Role, because they are outside
   # weft's namespace.
@@ -125,10 +138,11 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # The Secret `weft` holds the cluster key. The agent cannot read any other Secret.
+  # The Secret `weft` holds the cluster key, and `weft-bgp` any BGP passwords. The agent cannot read
+  # any other Secret.
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [weft]
+    resourceNames: [weft, weft-bgp]
     verbs: [get]
   # The first agent creates the Secret, unless you already have. In kube-system, this permission is
   # valuable to an attacker: see SECURITY.md, "Privilege escalation in kube-system".
@@ -260,6 +274,8 @@ spec:
             #   value: "[::]:6782"
             # - name: SERVICE_PROXY       # on: replace kube-proxy (docs/services.md)
             #   value: "off"
+            # - name: LOAD_BALANCER_RANGE # addresses for Services of type LoadBalancer
+            #   value: ""                 # (docs/load-balancer.md): 192.0.2.240-192.0.2.250
             # - name: KUBE_APISERVER      # the API server's direct address, so that startup does
             #   value: ""                 # not need kube-proxy: https://192.0.2.1:6443
           # Measured: 13 to 15 MiB with three nodes, and well below 1% of a core when idle. There
@@ -281,11 +297,12 @@ spec:
               # sysctls under /proc/sys/net, and read iptables-legacy's FORWARD chain.
               # DAC_OVERRIDE: tarballs and installers often leave /opt/cni/bin owned by another
               # user, and without this capability root cannot write there.
-              # No SYS_ADMIN or NET_RAW: the agent enters no other namespace (the plugin does, as a
-              # host process), opens no raw sockets and mounts nothing.
+              # NET_RAW: the load balancer sends ARP and NDP. Nothing else needs it.
+              # No SYS_ADMIN: the agent enters no other namespace (the plugin does, as a host
+              # process), and mounts nothing.
               # No BPF: old runtimes refuse to start a container that requests it. The plugin loads
               # the fast path's eBPF programs instead.
-              add: [NET_ADMIN, DAC_OVERRIDE]
+              add: [NET_ADMIN, DAC_OVERRIDE, NET_RAW]
           # If you change HTTP_ADDR, change the port in all three probes.
           startupProbe:
             # Allow ten minutes, because startup may wait for the disk or the API server.

@@ -107,6 +107,9 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
     if weft_services::remove(config)? {
         report.removed.push("nftables table for Services".to_owned());
     }
+    if weft_balancer::remove(config)? {
+        report.removed.push("nftables tables of the load balancer".to_owned());
+    }
     for dir in [&config.run_dir, &config.state_dir] {
         if dir.join("identity.key").exists() || dir.join(names::TOKEN_FILE).exists() {
             files::remove_dir(dir).with_context(|| format!("cannot remove {}", dir.display()))?;

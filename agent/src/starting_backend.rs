@@ -196,6 +196,7 @@ impl StatusBackend for StartingBackend {
             overlay: OverlayStatus::default(),
             encryption: None,
             services: None,
+            load_balancer: None,
             kubernetes: self.kube.as_ref().map(|kube| kube.status(None)),
             policy: None,
             conditions,

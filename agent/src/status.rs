@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use weft_api::backend::StatusBackend;
+use weft_balancer::Balancer;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, LeaseStats};
 use weft_config::Config;
@@ -62,6 +63,7 @@ pub(crate) struct StatusReporter {
     pub(crate) monitor: Arc<OverlayMonitor>,
     pub(crate) policy: Arc<NetworkPolicy>,
     pub(crate) services: Option<Arc<ServiceProxy>>,
+    pub(crate) balancer: Option<Arc<Balancer>>,
     pub(crate) readiness: ReadinessSources,
     /// When consensus stopped committing entries, if it is stalled.
     pub(crate) stalled_since: Mutex<Option<Instant>>,
@@ -119,6 +121,7 @@ impl StatusReporter {
             encryption,
             policy: self.policy.policy_status(),
             services: self.services.as_deref().and_then(ServiceProxy::status),
+            load_balancer: self.balancer.as_deref().map(Balancer::status),
             kubernetes: self.kubernetes.as_deref().map(KubeContext::status),
         }
     }
@@ -142,6 +145,7 @@ impl StatusReporter {
         all.extend(peer_diagnostics::mtu_mismatch_condition(&view, self.me, own));
         all.extend(self.policy.feed_conditions());
         all.extend(self.services.iter().flat_map(|proxy| proxy.conditions()));
+        all.extend(self.balancer.iter().flat_map(|balancer| balancer.conditions()));
         let ledger = self.consensus.ledger();
         all.extend(self.monitor.unknown_address_condition(&ledger, self.kubernetes.is_some()));
         all.extend(weft_health::settings::unknown_variables(&self.config));

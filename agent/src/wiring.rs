@@ -8,6 +8,7 @@ use anyhow::Result;
 use tokio::task::JoinSet;
 use weft_api::Token;
 use weft_api::backend::{Backends, ServiceBackend, StatusBackend};
+use weft_balancer::{Balancer, BalancerInputs};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::pending_transfers::PendingTransfers;
 use weft_cluster::leases::transfers::Donations;
@@ -73,6 +74,7 @@ pub(crate) struct Components {
 pub(crate) struct Running {
     pub(crate) policy: Arc<NetworkPolicy>,
     pub(crate) services: Option<Arc<ServiceProxy>>,
+    pub(crate) balancer: Option<Arc<Balancer>>,
     /// These tasks run forever.
     pub(crate) tasks: JoinSet<()>,
     pub(crate) restart_watcher: Arc<RestartWatcher>,
@@ -131,7 +133,7 @@ pub(crate) async fn wire(
         policy: policy.clone(),
         conditions: conditions.clone(),
         token: token.clone(),
-        kubernetes: kube_and_events,
+        kubernetes: kube_and_events.clone(),
         feed: components.feed,
         desired_addresses: desired_addresses(&config, previous_cni.as_ref()),
     };
@@ -160,6 +162,17 @@ pub(crate) async fn wire(
         publish_routes: Box::new(move |routes| publisher.set_routes(routes)),
     };
     let overlay = Overlay::new(inputs, &mut tasks);
+
+    let inputs = BalancerInputs {
+        config: config.clone(),
+        kubernetes: kube_and_events,
+        mesh: mesh.clone(),
+        consensus: consensus.clone(),
+        ipam: ipam.clone(),
+        addresses: overlay.addresses.clone(),
+        dataplane: dataplane.clone(),
+    };
+    let balancer = Balancer::start(inputs, &mut tasks)?;
 
     let readiness = ReadinessSources {
         config: config.clone(),
@@ -190,6 +203,7 @@ pub(crate) async fn wire(
         monitor: overlay.monitor.clone(),
         policy: pods.policy.clone(),
         services: services.clone(),
+        balancer: balancer.clone(),
         readiness,
         stalled_since: Mutex::default(),
     });
@@ -332,5 +346,5 @@ pub(crate) async fn wire(
 
     let restart_watcher =
         Arc::new(RestartWatcher { config, started, consensus, kube, conditions, restart });
-    Ok(Running { policy: pods.policy, services, tasks: tasks.spawn(), restart_watcher })
+    Ok(Running { policy: pods.policy, services, balancer, tasks: tasks.spawn(), restart_watcher })
 }

@@ -10,6 +10,7 @@ use crate::attachment::AttachmentKey;
 
 pub mod cluster;
 pub mod flows;
+pub mod load_balancer;
 pub mod network;
 pub mod policy;
 pub mod reason;
@@ -270,6 +271,9 @@ pub struct Status {
     /// The service proxy. Absent if it is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<services::ServiceProxyStatus>,
+    /// LoadBalancer IPs and egress IPs. Absent if the load balancer is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load_balancer: Option<load_balancer::LoadBalancerStatus>,
     /// Connection to the Kubernetes API server. Absent if there is no API server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesStatus>,

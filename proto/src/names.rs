@@ -24,6 +24,9 @@ pub const VNI: u32 = 6784;
 /// VNI of packets that bypass a failing tunnel through a third node, while they travel to that
 /// relay node.
 pub const RELAY_VNI: u32 = 6785;
+/// Packet mark of relayed packets, which survives decapsulation and encapsulation. It shares no bit
+/// with the routing marks of kube-proxy, Calico, Cilium, Tailscale or the AWS VPC CNI plugin.
+pub const RELAY_MARK: u32 = 0x68;
 /// Socket priority of probes (`TC_PRIO_CONTROL`). It survives encapsulation, so rules can
 /// distinguish probes from other traffic. It also keeps a full local queue from being mistaken for
 /// a broken path.

@@ -36,6 +36,8 @@ pub(crate) enum StatusSection {
     Targets,
     /// The network policies that isolate this node's pods
     Policy,
+    /// LoadBalancer IPs and egress IPs with their owners, the pools, and BGP sessions
+    LoadBalancer,
 }
 
 #[derive(Debug, Subcommand)]
@@ -44,7 +46,7 @@ pub(crate) enum Cmd {
     ///
     /// Exit code: 0 OK, 1 degraded, 2 broken.
     Status {
-        /// Show only this section (all but `policy` use Weave Net's layout)
+        /// Show only this section (the first four use Weave Net's layout)
         part: Option<StatusSection>,
         /// Show every node, one per line, worst first; the worst node sets the exit code
         #[arg(short, long, conflicts_with = "part")]
@@ -107,6 +109,14 @@ pub(crate) enum Cmd {
     Flows(super::flows::FlowsArgs),
     /// List Services with their frontends, endpoints and connections (needs SERVICE_PROXY=on)
     Services(super::services::ServicesArgs),
+    /// Keep a virtual IP on a control plane node whose API server is ready
+    ///
+    /// Run it on every control plane node, as a static pod or a systemd service.
+    ApiVip(super::load_balancer::ApiVipArgs),
+    /// Convert MetalLB's pools, advertisements and BGP peers to weft's custom resources
+    ///
+    /// Reads the output of `kubectl get -o json` from stdin, and prints objects for `kubectl apply`.
+    ImportMetallb,
     /// Serve the web UI for the whole cluster on localhost, and print its URL
     Ui(super::ui::UiArgs),
     /// Find out why network policy allows or denies a connection

@@ -6,6 +6,7 @@ mod client;
 mod diagnose;
 mod explain;
 mod flows;
+mod load_balancer;
 mod out;
 mod recover;
 mod remote;
@@ -77,6 +78,14 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
         }
         None | Some(Cmd::Run) => daemon(env, flags, hooks),
         Some(Cmd::Explain { reason }) => into_exit_code(explain::explain(reason.as_deref())),
+        Some(Cmd::ImportMetallb) => into_exit_code(load_balancer::import_metallb()),
+        Some(Cmd::ApiVip(args)) => match Config::parse(env, flags) {
+            Ok(config) => {
+                init_log(&config);
+                into_exit_code(load_balancer::api_vip(args))
+            }
+            Err(errors) => report_config_errors(&errors),
+        },
         Some(Cmd::Lab { args }) => into_exit_code((hooks.lab)(args)),
         Some(Cmd::Version { output }) => into_exit_code(version(hooks.commit, output.output)),
         Some(Cmd::Config { running: false, output }) => match Config::parse(env, flags) {
@@ -170,6 +179,8 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         // `dispatch` handles these commands, which need no running agent.
         Cmd::Run
         | Cmd::Explain { .. }
+        | Cmd::ApiVip(_)
+        | Cmd::ImportMetallb
         | Cmd::Cleanup { .. }
         | Cmd::Version { .. }
         | Cmd::Lab { .. } => ExitCode::FAILURE,

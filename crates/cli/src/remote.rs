@@ -92,6 +92,7 @@ fn format_status(
             Some(StatusSection::Ipam) => json!(status.ipam),
             Some(StatusSection::Targets) => json!(status.mesh.targets),
             Some(StatusSection::Policy) => json!(status.policy),
+            Some(StatusSection::LoadBalancer) => json!(status.load_balancer),
         };
         return format!("{value:#}");
     }
@@ -102,6 +103,9 @@ fn format_status(
         Some(StatusSection::Ipam) => weave::ipam(status),
         Some(StatusSection::Targets) => weave::targets(status),
         Some(StatusSection::Policy) => policy::render(status.policy.as_ref()),
+        Some(StatusSection::LoadBalancer) => {
+            weft_status::load_balancer::render(status.load_balancer.as_ref())
+        }
     }
 }
 
@@ -326,6 +330,7 @@ mod tests {
             Some(StatusSection::Ipam),
             Some(StatusSection::Targets),
             Some(StatusSection::Policy),
+            Some(StatusSection::LoadBalancer),
         ] {
             let json = format_status(&status, part, Output::Json, true);
             assert!(serde_json::from_str::<Value>(&json).is_ok());

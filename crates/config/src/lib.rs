@@ -5,6 +5,7 @@ mod env;
 mod error;
 pub mod fingerprint;
 pub mod keys;
+mod load_balancer;
 mod log;
 mod misspelled;
 mod reader;
@@ -32,6 +33,7 @@ pub use keys::{
     accepted_keys, decode_key_text, has_comment_key, key_warnings, member_only_key, parse_keys,
     read_key_file,
 };
+pub use load_balancer::{AddressRange, LoadBalancerConfig};
 pub use misspelled::Misspelled;
 pub use services::{NodePortAddresses, ServiceProxyMode};
 pub use uplink::UplinkSelector;
@@ -152,6 +154,8 @@ pub struct Config {
     pub node_port_addresses: NodePortAddresses,
     /// Listen address of the service proxy's `/healthz` and `/livez`.
     pub service_health_addr: Option<SocketAddr>,
+    /// The settings of LoadBalancer IPs and egress IPs.
+    pub load_balancer: LoadBalancerConfig,
     /// Listen address of the local API.
     pub http_addr: SocketAddr,
     /// Whether `http_addr` may be a non-loopback address.
@@ -486,6 +490,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
             NodePortAddresses::parse,
         ),
         service_health_addr: r.get("SERVICE_HEALTH_ADDR", None, value::listen_addr),
+        load_balancer: LoadBalancerConfig::read(r),
         http_addr,
         http_allow_remote,
         api_callers: r

@@ -182,6 +182,15 @@ pub const VARS: &[Var] = &[
         .example("keep")
         .help("keep: preserve a pod's source port for egress traffic if it is free, as WebRTC and \
              STUN expect"),
+    Var::new("LOAD_BALANCER", "auto", "auto, on or off").words(&["auto", "on", "off"])
+        .example("on")
+        .help("serve LoadBalancer IPs and egress IPs; auto: only if LOAD_BALANCER_RANGE is set"),
+    Var::new("LOAD_BALANCER_RANGE", "", "FIRST-LAST ranges or CIDRs, or nodes").words(&["nodes"])
+        .example("192.0.2.240-192.0.2.250")
+        .help("the addresses for Services of type LoadBalancer; nodes: the nodes' own addresses"),
+    Var::new("LOAD_BALANCER_CLASSES", "default,weft.io/load-balancer", "a list of class names")
+        .example("weft.io/load-balancer")
+        .help("the values of loadBalancerClass that weft serves; default stands for no class"),
     Var::new("SERVICE_PROXY", "off", "on, off or force-off").words(&["off", "on", "force-off"])
         .example("on")
         .help("on: serve Kubernetes Services in place of kube-proxy; off: hand them back once \

@@ -4,6 +4,7 @@ pub mod cluster;
 mod columns;
 pub mod condition_docs;
 pub mod flows;
+pub mod load_balancer;
 pub mod metrics;
 mod metrics_writer;
 pub mod policy;

@@ -70,6 +70,9 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
     if let Some(services) = &status.services {
         section("services", &super::services::summary_line(services));
     }
+    if let Some(balancer) = &status.load_balancer {
+        section("balancer", &super::load_balancer::summary_line(balancer, &node.name));
+    }
     if let Some(item) = &status.kubernetes {
         section("kubernetes", &kubernetes_section(item));
     }

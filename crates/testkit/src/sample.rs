@@ -99,6 +99,7 @@ pub fn status() -> Status {
         },
         encryption: None,
         policy: Some(policy()),
+        load_balancer: None,
         services: None,
         kubernetes: Some(KubernetesStatus {
             server: "https://10.96.0.1".into(),

@@ -91,6 +91,7 @@ reasons! {
         AddressesLow [SeenByAll],
         AgentSilent,
         ApiPortTaken,
+        BgpSessionDown,
         BlockOutsideRange,
         ClusterCidr,
         ClusterDiffers,
@@ -104,6 +105,7 @@ reasons! {
         ConntrackFull,
         DataPath [LoggedWhenFound],
         Detour [LoggedWhenFound],
+        EgressIpBlocked,
         Exhausted [KeepsOut],
         ForeignLease,
         ForeignNexthop,
@@ -119,6 +121,10 @@ reasons! {
         KubernetesDenied,
         KubernetesUnusable,
         Leaving,
+        LoadBalancerConfigInvalid [SeenByAll],
+        LoadBalancerFailed,
+        LoadBalancerPending [SeenByAll],
+        LoadBalancerStale,
         MtuDiffers,
         MtuTooLarge,
         MtuTooSmall,
@@ -155,6 +161,8 @@ reasons! {
         TakeoverClash,
         TakeoverUnfinished,
         UnknownVariable,
+        VirtualIpConflict,
+        VirtualIpUnannounced,
     }
     // Also in the order in which they must be fixed.
     Effect {

@@ -1,6 +1,7 @@
 //! Objects, servers and clients for tests and benchmarks of Services.
 
 pub mod echo;
+pub mod held;
 pub mod load;
 
 use std::net::IpAddr;

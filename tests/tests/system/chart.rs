@@ -128,7 +128,10 @@ env:
         ensure!(get["host"] == "::1" && get["port"] == 7784, "{probe}: {get}");
     }
     let capabilities = &container["securityContext"]["capabilities"]["add"];
-    ensure!(*capabilities == json!(["NET_ADMIN", "DAC_OVERRIDE", "BPF"]), "{capabilities}");
+    ensure!(
+        *capabilities == json!(["NET_ADMIN", "DAC_OVERRIDE", "NET_RAW", "BPF"]),
+        "{capabilities}"
+    );
     let env = container["env"].as_array().context("no env")?;
     let address = env.iter().find(|entry| entry["name"] == "NODE_IP").context("no NODE_IP")?;
     ensure!(address["valueFrom"]["fieldRef"]["fieldPath"] == "status.hostIP", "{address}");

@@ -40,6 +40,7 @@ mod kubernetes_addresses;
 mod kubernetes_api_access;
 mod lab;
 mod layers;
+mod load_balancer;
 mod manifest;
 mod missing_agents;
 mod monitoring;

@@ -94,7 +94,9 @@ fn every_rbac_rule_is_minimal_and_has_a_comment() -> Result {
                     );
                     continue;
                 }
-                let named = names == BTreeSet::from(["weft"]);
+                let reads_secrets = resources == ["secrets"].into() && verbs == ["get"].into();
+                let allowed = ["weft"].into_iter().chain(reads_secrets.then_some("weft-bgp"));
+                let named = names == allowed.collect();
                 ensure!(kind == "Role" && (named || verbs == BTreeSet::from(["create"])), "{rule}");
             }
         }
@@ -356,7 +358,8 @@ fn pods_have_minimal_privileges_and_no_fields_newer_than_1_20() -> Result {
                 string_set(&security["capabilities"]["drop"]) == BTreeSet::from(["ALL"]),
                 "{path}"
             );
-            let more = BTreeSet::from(["NET_ADMIN", "DAC_OVERRIDE"]);
+            let mut more = BTreeSet::from(["NET_ADMIN", "DAC_OVERRIDE"]);
+            more.extend((!path.contains("cleanup")).then_some("NET_RAW"));
             ensure!(string_set(&security["capabilities"]["add"]) == more, "{path}");
             ensure!(!container["resources"]["requests"]["memory"].is_null(), "{path}");
         }

@@ -9,7 +9,10 @@ use weft_proto::api::Reason;
 use weft_tests::apiserver::{Verb, objects};
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_no_condition};
 use weft_tests::policy_lab::PolicyLab;
+use weft_tests::services::service;
 use weft_tests::{Cluster, Result, wait_until};
+
+use crate::load_balancer::lab::resource;
 
 /// Returns the requests that the API server denied with 403.
 fn denied_requests(api: &weft_tests::ApiServer) -> Vec<String> {
@@ -89,10 +92,38 @@ fn exercise_network_policy() -> Result<BTreeSet<String>> {
     Ok(lab.api.unused_permissions())
 }
 
+/// Exercises the custom resources, the BGP passwords and both status updates. Returns the
+/// permissions that were not used.
+fn exercise_load_balancer() -> Result<BTreeSet<String>> {
+    let cluster = Cluster::builder()
+        .nodes(1)
+        .kubernetes()
+        .env("LOAD_BALANCER_RANGE", "192.0.2.0/24")
+        .start()?;
+    let api = cluster.api()?;
+    api.put(&resource(
+        "BGPRouter",
+        "tor",
+        &json!({"address": cluster.plan.gateway, "asn": 1, "localASN": 2, "passwordKey": "tor"}),
+    ))?;
+    api.put(&resource(
+        "EgressIP",
+        "all",
+        &json!({"addresses": ["192.0.2.9"], "namespaceSelector": {}}),
+    ))?;
+    api.put(&service("web", &json!({"type": "LoadBalancer", "clusterIP": "10.96.0.9"})))?;
+    wait_condition(cluster.node(1), &Reason::BgpSessionDown)?;
+    wait_until("both status updates", CONDITION_TIMEOUT, || {
+        Ok(api.unused_permissions().iter().all(|it| !it.contains("status")))
+    })?;
+    ensure!(denied_requests(api).is_empty(), "denied: {:?}", denied_requests(api));
+    Ok(api.unused_permissions())
+}
+
 #[test]
 fn every_permission_of_the_manifest_is_used() -> Result {
     let (node, policy) = (exercise_node_lifecycle()?, exercise_network_policy()?);
-    let unused: Vec<_> = node.intersection(&policy).collect();
+    let unused = &(&node & &policy) & &exercise_load_balancer()?;
     ensure!(unused.is_empty(), "unused permissions: {unused:?}");
     ensure!(!node.is_empty(), "some permissions should be needed only for network policy");
     Ok(())

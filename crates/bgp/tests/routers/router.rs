@@ -8,15 +8,7 @@ pub(crate) enum Router {
     Frr,
 }
 
-const FRR_START_SCRIPT: &str = r#"
-    mount -t tmpfs none /run; mount -t tmpfs none /var/tmp; rm -f zserv *.vty; chown -R frr .
-    run() { name=$1; shift; /usr/lib/frr/$name -P 0 --vty_socket $PWD -z $PWD/zserv \
-        -i $PWD/$name.pid --log stdout "$@" & until [ -S $name.vty ]; do sleep 0.05; done; }
-    printf 'bfd\n profile fast\n  receive-interval 200\n  transmit-interval 200\n' >bfd.conf
-    run zebra -f /dev/null
-    run bfdd -f $PWD/bfd.conf --bfdctl $PWD/bfd.ctl
-    run bgpd -f $PWD/config
-    wait"#;
+const FRR_START_SCRIPT: &str = include_str!("../../../../tests/frr.sh");
 
 impl Router {
     pub(crate) fn pick<T>(self, bird: T, frr: T) -> T {

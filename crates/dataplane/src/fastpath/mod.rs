@@ -317,8 +317,7 @@ impl FastPath {
                 // The pod was deleted in the meantime.
                 Err(error) if error.errno == nix::libc::ENODEV => {}
                 Err(error) => {
-                    let had_programs =
-                        devices.get(&index).is_some_and(attach::TcState::has_programs);
+                    let had_programs = devices.get(&index).is_some_and(TcState::has_programs);
                     let _pause =
                         had_programs.then(|| self.flows.prepare_filter_change(Change::Detach));
                     // A previous agent's programs would keep using flows that nothing invalidates.

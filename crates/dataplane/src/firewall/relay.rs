@@ -7,13 +7,9 @@
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::fib;
 use weft_netlink::uapi::{IPPROTO_UDP, NF_ACCEPT, NF_DROP, NFT_GOTO};
-use weft_proto::names::{RELAY_VNI, VXLAN};
+use weft_proto::names::{RELAY_MARK, RELAY_VNI, VXLAN};
 
 use super::spec::AddRule;
-
-/// Packet mark of relayed packets, which survives decapsulation and encapsulation. It shares no bit
-/// with the routing marks of kube-proxy, Calico, Cilium, Tailscale or the AWS VPC CNI plugin.
-pub(super) const RELAY_MARK: u32 = 0x68;
 
 /// Adds the rules that relay tunnel packets between two other nodes whose direct tunnel is down (a
 /// detour). Without them, a packet on a detour is treated like any other tunnel packet and is not

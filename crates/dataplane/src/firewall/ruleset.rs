@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ, POD_GROUP, VXLAN, WIREGUARD};
+use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ, POD_GROUP, RELAY_MARK, VXLAN, WIREGUARD};
 
 use super::spec::{AddRule, ChainSpec, ElementKey, Elements, RuleSpec, Ruleset, SETS, net};
 use crate::DataplaneConfig;
@@ -240,7 +240,7 @@ fn add_filter_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     add("guard", loopback.iif_prefix(BRIDGE).verdict(NF_DROP, None));
     // Packets from a tunnel must not re-enter it, unless they are on a detour. Otherwise they would
     // loop while two nodes disagree about the owner of a block.
-    let looping = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).lacks_mark(relay::RELAY_MARK);
+    let looping = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).lacks_mark(RELAY_MARK);
     add("forward", looping.verdict(NF_DROP, None));
     // This must precede the `goto` that leaves the chain for SYN and SYN-ACK packets.
     egress::drop_invalid(params.ranges, params.config, add);

@@ -14,9 +14,8 @@ use weft_netlink::nft::types::{IPV4, IPV6};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::Family;
-use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY};
+use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY, RELAY_MARK};
 
-use super::relay::RELAY_MARK;
 use super::spec::{AddRule, SetSpec, set};
 
 /// How long a remote VTEP address stays in an nftables set of recently used tunnels.

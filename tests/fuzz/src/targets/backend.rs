@@ -101,6 +101,7 @@ impl StatusBackend for CountingBackend {
             encryption: None,
             policy: None,
             services: None,
+            load_balancer: None,
             kubernetes: None,
         }
     }

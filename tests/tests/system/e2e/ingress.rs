@@ -52,7 +52,7 @@ pub(crate) fn verify_routing(cluster: &KubeCluster) -> Result<String> {
 }
 
 /// Starts nginx on the `first` node and the backends on the `others`.
-fn start(cluster: &KubeCluster, first: &KubeNode, others: &[KubeNode]) -> Result {
+pub(super) fn start(cluster: &KubeCluster, first: &KubeNode, others: &[KubeNode]) -> Result {
     let mut objects = Vec::new();
     for (site, node) in SITES.into_iter().zip(others) {
         objects.push(pods::pod(site, pods::spec(&pods::server()), Some(node.name())));

@@ -132,7 +132,7 @@ fn the_steps_of_the_manual_work_with_kubeadm() -> Result {
 }
 
 /// Changes variables as the manual says, and waits for the rollout.
-fn set_env(cluster: &KubeCluster, assignments: &str) -> Result {
+pub(super) fn set_env(cluster: &KubeCluster, assignments: &str) -> Result {
     let kubectl = cluster.kubectl();
     let command = format!("-n {NAMESPACE} set env daemonset/weft {assignments}");
     kubectl.run(&Vec::from_iter(command.split(' ')))?;
@@ -141,7 +141,7 @@ fn set_env(cluster: &KubeCluster, assignments: &str) -> Result {
         .map(drop)
 }
 
-fn wait_nodes(
+pub(super) fn wait_nodes(
     cluster: &KubeCluster,
     what: &str,
     is_done: impl Fn(&KubeNode, &Status) -> Result<bool>,

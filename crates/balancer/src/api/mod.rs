@@ -1,0 +1,4 @@
+//! Requests to the API server.
+
+pub(crate) mod watches;
+pub(crate) mod writer;

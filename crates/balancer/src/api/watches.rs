@@ -1,0 +1,53 @@
+//! Watches the API objects that the load balancer needs.
+
+use tokio::sync::mpsc::Sender;
+use weft_kube::watch::{Collection, ObservedClient, Update, list_and_watch};
+
+use crate::objects::Object;
+use crate::resources::Resource;
+use crate::store::ApiUpdate;
+
+/// Sends all updates to `engine`.
+pub(crate) async fn run<Input: From<ApiUpdate> + Send>(
+    api: ObservedClient,
+    node: &str,
+    engine: Sender<Input>,
+) {
+    let own_node = Collection {
+        fields: Some(format!("metadata.name={node}")),
+        ..Collection::paged("/api/v1/nodes")
+    };
+    // Only the API server's cache has an index of pods by node.
+    let own_pods = Collection {
+        fields: Some(format!("spec.nodeName={node}")),
+        large: false,
+        ..Collection::paged("/api/v1/pods")
+    };
+    let metadata = |collection, wrap: fn(Update<Object>) -> ApiUpdate| {
+        list_and_watch(
+            api.clone(),
+            Collection { metadata_only: true, ..collection },
+            engine.clone(),
+            move |it| wrap(it).into(),
+        )
+    };
+    let custom = |path, wrap: fn(Update<Resource>) -> ApiUpdate| {
+        list_and_watch(api.clone(), Collection::paged(path), engine.clone(), move |it| {
+            wrap(it).into()
+        })
+    };
+    tokio::join!(
+        list_and_watch(api.clone(), Collection::paged("/api/v1/services"), engine.clone(), |it| {
+            ApiUpdate::Services(it).into()
+        }),
+        list_and_watch(api.clone(), Collection::endpoint_slices(), engine.clone(), |it| {
+            ApiUpdate::Slices(it).into()
+        }),
+        list_and_watch(api.clone(), own_node, engine.clone(), |it| ApiUpdate::Node(it).into()),
+        metadata(own_pods, ApiUpdate::Pods),
+        metadata(Collection::paged("/api/v1/namespaces"), ApiUpdate::Namespaces),
+        custom("/apis/weft.io/v1alpha1/addresspools", ApiUpdate::Pools),
+        custom("/apis/weft.io/v1alpha1/bgprouters", ApiUpdate::Routers),
+        custom("/apis/weft.io/v1alpha1/egressips", ApiUpdate::EgressIps),
+    );
+}

@@ -1,0 +1,141 @@
+//! Writes the status of Services and EgressIPs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kube::api::{Patch, PatchParams};
+use kube::core::Request;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use weft_host::text::join_first;
+use weft_kube::event_queue::QueuedEvent;
+use weft_kube::events::Emitter;
+use weft_kube::{ApiPermission, Kube, KubeError};
+
+use crate::allocate::Assignment;
+use crate::objects::{ASSIGNED_CONDITION, Service};
+use crate::problem::Subject;
+use crate::resources::API_VERSION;
+
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const PATCH_SERVICE: ApiPermission = ApiPermission::cluster("patch", "services/status");
+const PATCH_EGRESS_IP: ApiPermission =
+    ApiPermission::in_group("patch", "weft.io", "egressips/status");
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum NewStatus {
+    Assigned(Assignment),
+    /// The Service is no longer a load balancer.
+    Released,
+    PortShares(Vec<String>),
+}
+
+/// The status updates that are due, by object and by the resource version that they apply to.
+pub(crate) type Writes = BTreeMap<(Subject, String), NewStatus>;
+
+/// Returns the update that a Service needs, if any.
+pub(crate) fn service_update(
+    service: &Service,
+    assignment: Option<&Assignment>,
+) -> Option<NewStatus> {
+    if !service.is_load_balancer() {
+        return Some(NewStatus::Released);
+    }
+    let assignment = assignment.filter(|it| !it.is_foreign)?;
+    let has_condition =
+        service.assigned_condition().is_some_and(|it| it.message == describe(assignment));
+    (!has_condition || service.addresses() != assignment.addresses)
+        .then(|| NewStatus::Assigned(assignment.clone()))
+}
+
+fn describe(assignment: &Assignment) -> String {
+    assignment
+        .error
+        .clone()
+        .unwrap_or_else(|| format!("assigned {}", join_first(assignment.addresses.iter(), 4)))
+}
+
+/// Sends each update, and repeats it for as long as it stays due.
+pub(crate) async fn run(kube: Kube, events: Emitter, mut writes: watch::Receiver<Writes>) {
+    let mut attempted = BTreeSet::new();
+    loop {
+        let next = writes
+            .borrow_and_update()
+            .iter()
+            .find(|(key, _)| !attempted.contains(*key))
+            .map(|(key, it)| (key.clone(), it.clone()));
+        let Some(((subject, version), status)) = next else {
+            tokio::select! {
+                changed = writes.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(WRITE_RETRY_INTERVAL), if !attempted.is_empty() => attempted.clear(),
+            }
+            continue;
+        };
+        match (patch_status(&kube, &subject, &version, &status).await, status) {
+            (Ok(()), NewStatus::Assigned(assignment)) if assignment.error.is_none() => {
+                let event = QueuedEvent {
+                    reason: "IPAllocated".to_owned(),
+                    warning: false,
+                    note: describe(&assignment),
+                };
+                tracing::info!("{subject}: {}", event.note);
+                // The Service's condition says the same, so the Event may be lost to the rate limit.
+                let _ = events.emit(&subject.reference(), &event).await;
+            }
+            (Err(error @ KubeError::Other(..)), _) => {
+                tracing::warn!("cannot update {subject}: {error}");
+            }
+            // After a conflict, the watch brings the new version. The client reports other errors.
+            _ => {}
+        }
+        attempted.insert((subject, version));
+    }
+}
+
+async fn patch_status(
+    kube: &Kube,
+    subject: &Subject,
+    version: &str,
+    status: &NewStatus,
+) -> Result<(), KubeError> {
+    let body = json!({"metadata": {"resourceVersion": version}, "status": to_json(status)});
+    let (permission, path, name, patch) = match subject.key.split_once('/') {
+        Some((namespace, name)) => (
+            PATCH_SERVICE,
+            format!("/api/v1/namespaces/{namespace}/services"),
+            name,
+            Patch::Strategic(body),
+        ),
+        None => (
+            PATCH_EGRESS_IP,
+            format!("/apis/{API_VERSION}/egressips"),
+            subject.key.as_str(),
+            Patch::Merge(body),
+        ),
+    };
+    let request =
+        Request::new(path).patch_subresource("status", name, &PatchParams::default(), &patch);
+    let response =
+        async { kube.client().request_text(request.map_err(kube::Error::BuildRequest)?).await };
+    kube.request(permission, response).await.map(drop)
+}
+
+pub(crate) fn to_json(status: &NewStatus) -> Value {
+    match status {
+        NewStatus::PortShares(nodes) => json!({"portShares": nodes}),
+        NewStatus::Released => {
+            json!({"loadBalancer": {"ingress": null}, "conditions": [{"type": ASSIGNED_CONDITION, "$patch": "delete"}]})
+        }
+        NewStatus::Assigned(assignment) => {
+            let ingress: Vec<_> = assignment.addresses.iter().map(|ip| json!({"ip": ip})).collect();
+            let condition = json!({
+                "type": ASSIGNED_CONDITION,
+                "status": if ingress.is_empty() { "False" } else { "True" },
+                "reason": if assignment.error.is_some() { "AllocationFailed" } else { "IPAllocated" },
+                "message": describe(assignment),
+                "lastTransitionTime": weft_kube::node::now(),
+            });
+            json!({"loadBalancer": {"ingress": ingress}, "conditions": [condition]})
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! `agent api-vip`: keeps a virtual IP on a control plane node whose API server is ready.
+//!
+//! It runs apart from the agent, because a kubelet needs the API server before it starts a DaemonSet.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use ipnet::IpNet;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use weft_kube::readiness::{Readiness, check_readiness};
+use weft_layer2::{Announcer, AnnouncerConfig, Holder, NodeKey, Priority, Report, Request, TICK};
+use weft_netlink::nft::expr::{Rule, octets};
+use weft_netlink::nft::table::{ChainSpec, Table};
+use weft_netlink::socket::NetlinkError;
+use weft_netlink::uapi::*;
+use weft_proto::Family;
+use weft_proto::names::{fnv64, format_mac};
+
+const READINESS_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of consecutive failed checks after which the API server counts as not ready.
+const FAILURE_THRESHOLD: u32 = 3;
+/// How long a node keeps the address while this process is down, and so cannot check its API server.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Runs until SIGTERM or SIGINT, and then hands the address over and removes its rules.
+pub fn run(address: SocketAddr, interface: Option<String>) -> Result<()> {
+    let mut candidate = Candidate::open(address, Vec::from_iter(interface))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(candidate.serve());
+    weft_layer2::remove(table_name(address))?;
+    candidate.table.remove()?;
+    result
+}
+
+/// Each IP family has its own tables, so that a dual-stack cluster can run two processes.
+fn table_name(address: SocketAddr) -> &'static str {
+    if address.is_ipv6() { "weft-api-vip6" } else { "weft-api-vip4" }
+}
+
+struct Candidate {
+    address: SocketAddr,
+    interfaces: Vec<String>,
+    /// This node's own address on the LAN, at which its API server listens.
+    own_address: IpAddr,
+    me: NodeKey,
+    announcer: Announcer,
+    table: Table,
+    /// The last problem that was logged.
+    problem: Option<String>,
+}
+
+impl Candidate {
+    fn open(address: SocketAddr, interfaces: Vec<String>) -> Result<Self> {
+        let (table, cluster) = (table_name(address), fnv64(&[&octets(address.ip())]));
+        let open = |node| {
+            Announcer::open(AnnouncerConfig {
+                table,
+                cluster,
+                node,
+                grace_period: RESTART_GRACE_PERIOD,
+            })
+            .context("cannot read nftables, which needs NET_ADMIN")
+        };
+        let own_address = find_own_address(&open(NodeKey(0))?.report(), address.ip(), &interfaces)?;
+        let me = NodeKey::of(&own_address.to_string());
+        let table = Table::open(Family::of(address.ip()).af_number(), table, Vec::new())?;
+        Ok(Self {
+            address,
+            interfaces,
+            own_address,
+            me,
+            announcer: open(me)?,
+            table,
+            problem: None,
+        })
+    }
+
+    async fn serve(&mut self) -> Result<()> {
+        let (mut terminate, mut interrupt) =
+            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let server = SocketAddr::new(self.own_address, self.address.port());
+        let (sender, readiness) = watch::channel(check_readiness(server).await);
+        let (mut monitor, mut is_stopping) =
+            (std::pin::pin!(monitor_server(server, sender)), false);
+        loop {
+            let readiness = *readiness.borrow();
+            let priority =
+                if is_stopping { Priority::INELIGIBLE } else { Priority(1 + readiness as u8) };
+            if !self.tick(priority, readiness)? && is_stopping {
+                return Ok(());
+            }
+            tokio::select! {
+                _ = terminate.recv() => is_stopping = true,
+                _ = interrupt.recv() => is_stopping = true,
+                () = &mut monitor => {}
+                () = tokio::time::sleep(TICK) => {}
+            }
+        }
+    }
+
+    /// Advances the election, and returns whether this node owns the address.
+    fn tick(&mut self, priority: Priority, readiness: Readiness) -> Result<bool> {
+        let ip = self.address.ip();
+        self.announcer.tick(&BTreeMap::from([(
+            ip,
+            Request { priority, interfaces: self.interfaces.clone() },
+        )]));
+        let report = self.announcer.report();
+        if let Some(error) = report.error {
+            bail!(error);
+        }
+        if !report
+            .interfaces
+            .iter()
+            .flat_map(|it| &it.addresses)
+            .any(|it| it.addr() == self.own_address)
+        {
+            bail!("this node no longer has the address {}", self.own_address);
+        }
+        let holders = report.holders.get(&ip).map_or(&[][..], Vec::as_slice);
+        let problem = match holders.last() {
+            Some(Holder::OtherHost(mac)) => {
+                Some(format!("the host with the MAC {} uses {ip}", format_mac(*mac)))
+            }
+            Some(Holder::OtherSoftware(_)) => {
+                Some(format!("other software on a control plane node uses {ip}"))
+            }
+            _ => None,
+        };
+        if std::mem::replace(&mut self.problem, problem) != self.problem
+            && let Some(problem) = &self.problem
+        {
+            tracing::warn!("{problem}");
+        }
+        let is_owner = holders.first() == Some(&Holder::Node(self.me));
+        let should_translate = is_owner || readiness == Readiness::Ready && self.problem.is_none();
+        // The first attempt fails if another program deletes the table meanwhile.
+        self.write_rules(should_translate)
+            .or_else(|_| self.write_rules(should_translate))
+            .context("cannot install the DNAT rules")?;
+        Ok(is_owner)
+    }
+
+    /// Sends new connections to this node's API server, or else leaves them to the owner.
+    fn write_rules(&mut self, should_translate: bool) -> Result<(), NetlinkError> {
+        let (family, port) = (Family::of(self.address.ip()), self.address.port());
+        let icmp = if family.is_ipv6() { IPPROTO_ICMPV6 } else { IPPROTO_ICMP };
+        let chains = [("prerouting", NF_INET_PRE_ROUTING), ("output", NF_INET_LOCAL_OUT)].map(
+            |(name, hook)| {
+                let to_vip = || Rule::default().destination(self.address.ip().into());
+                let rules = [
+                    to_vip().l4proto(IPPROTO_TCP).dport(port, port).dnat_to(self.own_address),
+                    to_vip().l4proto(icmp).dnat_to(self.own_address),
+                    to_vip().reject_with_reset(),
+                    to_vip().reject_port_unreachable_in(family),
+                ];
+                // Without a rule that uses conntrack, the kernel would stop translating open connections.
+                let rules = rules
+                    .into_iter()
+                    .filter(|_| should_translate)
+                    .chain([Rule::default().ct_new()]);
+                ChainSpec::new(name, rules).with_hook("nat", hook, NF_IP_PRI_NAT_DST + 1)
+            },
+        );
+        if !self.table.has_all_rules()? {
+            self.table.begin_rebuild()?;
+        }
+        self.table.set_chains(chains.into())
+    }
+}
+
+fn find_own_address(report: &Report, vip: IpAddr, names: &[String]) -> Result<IpAddr> {
+    let interface = report.interface_for(vip, names).with_context(|| match names {
+        [name, ..] => format!("there is no Ethernet interface `{name}`"),
+        [] => format!("no interface has a subnet that contains {vip}; choose one with --interface"),
+    })?;
+    let usable = interface
+        .addresses
+        .iter()
+        .filter(|it| Family::of_net(it) == Family::of(vip) && it.addr() != vip);
+    usable.min_by_key(|it| !it.contains(&vip)).map(IpNet::addr).with_context(|| {
+        format!("{} has no other {} address than {vip}", interface.name, Family::of(vip))
+    })
+}
+
+async fn monitor_server(server: SocketAddr, readiness: watch::Sender<Readiness>) {
+    tracing::info!("the API server at {server} is {}", *readiness.borrow());
+    let mut failures = 0;
+    loop {
+        tokio::time::sleep(READINESS_INTERVAL).await;
+        let result = check_readiness(server).await;
+        failures = if result == Readiness::Ready { 0 } else { FAILURE_THRESHOLD.min(failures + 1) };
+        if [0, FAILURE_THRESHOLD].contains(&failures) && readiness.send_replace(result) != result {
+            tracing::info!("the API server at {server} is {result}");
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! What the load balancer knows about the other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use weft_cluster::consensus::ConsensusHandle;
+use weft_dataplane::DataplaneHandle;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::{self, PeerNet};
+use weft_overlay::addresses::OverlayAddresses;
+use weft_proto::id::NodeId;
+use weft_proto::names::fnv64;
+
+/// How long an agent must be up or down before that has any effect. A restart takes less.
+const SETTLING_PERIOD: Duration = Duration::from_secs(20);
+
+/// The state of a member's agent, as the mesh sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Liveness {
+    #[default]
+    Up,
+    Down,
+    /// It has changed within [`SETTLING_PERIOD`].
+    Settling,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Member {
+    pub underlay: Vec<IpAddr>,
+    pub overlay: Vec<IpAddr>,
+    pub liveness: Liveness,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ClusterView {
+    /// A hash of the cluster's ID.
+    pub id: u64,
+    /// This node's name.
+    pub me: String,
+    pub members: BTreeMap<String, Member>,
+    /// The members whose kernel has stopped responding.
+    pub failed: BTreeSet<String>,
+    pub pod_cidrs: Vec<IpNet>,
+    /// This node's parts of the pod CIDRs.
+    pub blocks: Vec<IpNet>,
+    pub is_leader: bool,
+    /// The MTU of the tunnel.
+    pub mtu: u32,
+}
+
+impl ClusterView {
+    /// Returns true if this node has lost contact with most members.
+    pub(crate) fn is_in_minority(&self) -> bool {
+        2 * self.members.values().filter(|it| it.liveness == Liveness::Down).count()
+            > self.members.len()
+    }
+
+    pub(crate) fn own_overlay(&self) -> &[IpAddr] {
+        self.members.get(&self.me).map_or(&[], |it| &it.overlay)
+    }
+
+    pub(crate) fn node_addresses(&self) -> BTreeSet<IpAddr> {
+        self.members.values().flat_map(|it| &it.underlay).copied().collect()
+    }
+}
+
+/// Builds [`ClusterView`]s from the ledger and the mesh.
+pub(crate) struct ClusterObserver {
+    pub node_name: String,
+    pub mesh: MeshHandle,
+    pub consensus: ConsensusHandle,
+    pub addresses: Arc<OverlayAddresses>,
+    pub dataplane: DataplaneHandle,
+    /// Whether each member is alive, and since when.
+    pub transitions: BTreeMap<NodeId, (bool, Instant)>,
+}
+
+impl ClusterObserver {
+    /// Returns the names of the nodes whose agent does not respond.
+    pub(crate) fn suspects(&self) -> BTreeSet<String> {
+        let view = self.mesh.view();
+        view.members
+            .values()
+            .filter(|it| it.liveness != net::Liveness::Alive)
+            .map(|it| it.record.name.clone())
+            .collect()
+    }
+
+    /// Returns `None` until this node has joined a cluster.
+    pub(crate) fn observe(&mut self) -> Option<ClusterView> {
+        let (ledger, view) = (self.consensus.ledger(), self.mesh.view());
+        ledger.member(self.mesh.me())?;
+        let (previous, mut members) = (std::mem::take(&mut self.transitions), BTreeMap::new());
+        for (node, info) in ledger.members() {
+            let is_alive = view.is_alive(node);
+            let since = previous
+                .get(&node)
+                .filter(|(was_alive, _)| *was_alive == is_alive)
+                .map_or_else(Instant::now, |(_, at)| *at);
+            self.transitions.insert(node, (is_alive, since));
+            let liveness = match is_alive {
+                _ if since.elapsed() < SETTLING_PERIOD => Liveness::Settling,
+                true => Liveness::Up,
+                false => Liveness::Down,
+            };
+            let underlay =
+                view.members.get(&node).map(|it| it.record.underlay.clone()).unwrap_or_default();
+            // A reinstalled node shares its name with its previous identity for a while.
+            if is_alive || !members.contains_key(&info.name) {
+                members.insert(
+                    info.name.clone(),
+                    Member { underlay, overlay: self.addresses.overlay_of(node), liveness },
+                );
+            }
+        }
+        Some(ClusterView {
+            id: fnv64(&[&ledger.cluster()?.0]),
+            me: self.node_name.clone(),
+            members,
+            failed: BTreeSet::new(),
+            pod_cidrs: ledger.ranges().to_vec(),
+            blocks: ledger.blocks_of(self.mesh.me()).map(|it| it.prefix).collect(),
+            is_leader: self.consensus.is_leader(),
+            mtu: self.dataplane.mtu(),
+        })
+    }
+}

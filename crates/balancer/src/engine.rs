@@ -1,0 +1,389 @@
+//! The thread that turns the inputs into nftables rules, announcements and status updates.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{mpsc, watch};
+use weft_bgp::Speaker;
+use weft_config::Config;
+use weft_host::lock;
+use weft_layer2::{NodeKey, Report, Request};
+use weft_netlink::socket::NetlinkError;
+use weft_proto::Family;
+use weft_proto::api::Reason;
+use weft_proto::api::load_balancer::LoadBalancerStatus;
+
+use crate::allocate::{allocate, is_managed};
+use crate::api::writer::{NewStatus, Writes, service_update};
+use crate::cache::{Cache, Snapshot};
+use crate::cluster::ClusterView;
+use crate::nft::{Frontends, RuleInputs, TableWriter, shared_elements};
+use crate::plan::Context;
+use crate::plan::addresses::{VirtualIps, collect_virtual_ips, layer2_requests};
+use crate::plan::egress::{Attachment, EgressPlan, plan_egress};
+use crate::plan::frontends::{ServiceAddress, plan_service};
+use crate::plan::lan::LanView;
+use crate::plan::routes::{Passwords, plan_sessions};
+use crate::problem::{Problem, Subject};
+use crate::report::{address_problems, describe_addresses, describe_pools};
+use crate::settings::Settings;
+use crate::store::{ApiUpdate, Changes, Store};
+
+/// Interval of retries after kernel errors, of conntrack cleanups, and of the search for problems.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a starting agent waits for the API server before it uses the cache file, which may be
+/// older than the kernel's rules.
+const CACHE_FALLBACK_DELAY: Duration = Duration::from_secs(3);
+/// How long a problem must last before it is reported. Elections and status updates take less.
+const PROBLEM_DEBOUNCE_DELAY: Duration = Duration::from_secs(5);
+
+/// A message to the engine.
+pub(crate) enum Input {
+    Api(Box<ApiUpdate>),
+    Cluster(ClusterView),
+    Attachments(Vec<Attachment>),
+    Passwords(Passwords),
+    /// A tick of the elections, with their state if it has changed.
+    Tick(Option<Report>),
+}
+
+impl From<ApiUpdate> for Input {
+    fn from(update: ApiUpdate) -> Self {
+        Self::Api(Box::new(update))
+    }
+}
+
+/// The engine's results, for the other threads and tasks.
+pub(crate) struct Outputs {
+    pub status: Mutex<LoadBalancerStatus>,
+    pub problems: Mutex<Vec<Problem>>,
+    /// `None` until the engine has written its rules.
+    pub elections: Mutex<Option<Arc<BTreeMap<IpAddr, Request>>>>,
+    pub writes: watch::Sender<Writes>,
+    /// The keys of the BGP passwords that are needed.
+    pub password_keys: watch::Sender<Vec<String>>,
+    pub speaker: Speaker,
+}
+
+/// Everything that the plans are made from.
+struct Inputs {
+    config: Arc<Config>,
+    store: Store,
+    settings: Settings,
+    cluster: ClusterView,
+    lan: LanView,
+    attachments: Vec<Attachment>,
+    passwords: Passwords,
+}
+
+impl Inputs {
+    fn context(&self) -> Context<'_> {
+        let Self { config, store, settings, cluster, lan, .. } = self;
+        Context { config, objects: &store.objects, settings, cluster, lan }
+    }
+
+    fn apply(&mut self, input: Input) {
+        let (was_complete, changes) = (self.store.watches.is_complete(), &mut self.store.changes);
+        match input {
+            Input::Api(update) => self.store.apply(*update),
+            Input::Cluster(cluster) if cluster != self.cluster => {
+                self.lan.update(self.lan.report.clone(), &cluster);
+                (self.cluster, changes.settings) = (cluster, true);
+            }
+            Input::Attachments(all) => (self.attachments, changes.other) = (all, true),
+            Input::Passwords(all) if all != self.passwords => {
+                (self.passwords, changes.other) = (all, true);
+            }
+            Input::Tick(Some(report)) => {
+                changes.settings |= self.lan.update(report, &self.cluster);
+                changes.other = true;
+            }
+            Input::Cluster(_) | Input::Passwords(_) | Input::Tick(None) => {}
+        }
+        self.store.changes.allocation |= was_complete != self.store.watches.is_complete();
+    }
+
+    fn snapshot(&mut self) -> Snapshot {
+        Snapshot {
+            objects: self.store.objects.copy_for_cache(),
+            valid_specs: self.settings.valid_specs.clone(),
+            passwords: self.passwords.clone(),
+            lan: self.lan.clone(),
+        }
+    }
+}
+
+pub(crate) struct Engine {
+    inputs: Inputs,
+    outputs: Arc<Outputs>,
+    cache: Cache,
+    /// When the cache file may be used, if there is one.
+    use_cache_at: Option<Instant>,
+    tables: [TableWriter; 2],
+    kernel_error: Option<NetlinkError>,
+    services: BTreeMap<String, Vec<ServiceAddress>>,
+    service_writes: Writes,
+    allocation_problems: Vec<Problem>,
+    plan_problems: Vec<Problem>,
+    /// When each object's problem with each reason was first seen.
+    problem_starts: BTreeMap<(Option<Subject>, Reason), Instant>,
+}
+
+impl Engine {
+    pub(crate) fn open(
+        config: Arc<Config>,
+        outputs: Arc<Outputs>,
+        cluster: ClusterView,
+        report: Report,
+        attachments: Vec<Attachment>,
+    ) -> Result<Self, NetlinkError> {
+        let (cache, me) = (Cache::new(&config.state_dir), NodeKey::of(&cluster.me));
+        let snapshot = cache.load();
+        let use_cache_at = snapshot.is_some().then(|| Instant::now() + CACHE_FALLBACK_DELAY);
+        let Snapshot { objects, valid_specs, passwords, lan } = snapshot.unwrap_or_default();
+        let (mut store, settings) =
+            (Store::new(objects), Settings { valid_specs, ..Settings::default() });
+        store.changes.settings = true;
+        Ok(Self {
+            inputs: Inputs {
+                config,
+                store,
+                settings,
+                cluster,
+                lan: LanView { report, ..lan },
+                attachments,
+                passwords,
+            },
+            outputs,
+            cache,
+            use_cache_at,
+            tables: [TableWriter::open(Family::V4, me)?, TableWriter::open(Family::V6, me)?],
+            kernel_error: None,
+            services: BTreeMap::new(),
+            service_writes: Writes::new(),
+            allocation_problems: Vec::new(),
+            plan_problems: Vec::new(),
+            problem_starts: BTreeMap::new(),
+        })
+    }
+
+    /// Handles inputs until `should_stop` returns true, and then writes the cache file.
+    pub(crate) fn run(mut self, mut queue: mpsc::Receiver<Input>, should_stop: impl Fn() -> bool) {
+        let mut maintained_at = Instant::now();
+        while let Some(first) = queue.blocking_recv().filter(|_| !should_stop()) {
+            let queued = (0..queue.len()).map_while(|_| queue.try_recv().ok());
+            [first].into_iter().chain(queued).for_each(|input| self.inputs.apply(input));
+            let store = &mut self.inputs.store;
+            self.tables.iter_mut().for_each(|table| store.changes.other |= table.is_damaged());
+            let has_state = store.watches.is_complete()
+                || self.use_cache_at.is_some_and(|at| Instant::now() >= at);
+            if has_state && store.changes != Changes::default() {
+                self.reconcile();
+            }
+            if maintained_at.elapsed() >= MAINTENANCE_INTERVAL {
+                self.maintain();
+                maintained_at = Instant::now();
+            }
+        }
+        if self.cache.is_outdated {
+            self.cache.begin_write(self.inputs.snapshot());
+        }
+        self.cache.finish_write();
+    }
+
+    fn reconcile(&mut self) {
+        let Inputs { config, store, settings, cluster, .. } = &mut self.inputs;
+        let mut changes = std::mem::take(&mut store.changes);
+        if changes.settings {
+            *settings = Settings::validate(
+                &config.load_balancer,
+                &store.objects,
+                &cluster.pod_cidrs,
+                &settings.valid_specs,
+            );
+            changes.services.extend(store.objects.services.keys().cloned());
+            send_if_changed(
+                &self.outputs.password_keys,
+                settings.routers.values().filter_map(|it| it.password_key.clone()).collect(),
+            );
+        }
+        // The nodes' addresses are assigned according to the endpoints.
+        if changes.settings || changes.allocation || config.load_balancer.uses_node_addresses {
+            self.check_allocation();
+        }
+        let context = self.inputs.context();
+        for key in changes.services {
+            match context
+                .objects
+                .services
+                .get(&key)
+                .filter(|it| is_managed(&context.config.load_balancer, it))
+            {
+                Some(service) => {
+                    self.services.insert(key.clone(), plan_service(context, &key, service))
+                }
+                None => self.services.remove(&key),
+            };
+        }
+        self.apply_plans();
+        self.cache.is_outdated = true;
+    }
+
+    /// Finds the Services whose status must change. Every node does so, to report their problems.
+    fn check_allocation(&mut self) {
+        if !self.inputs.store.watches.is_complete() {
+            return;
+        }
+        let Context { config, objects, settings, cluster, .. } = self.inputs.context();
+        let unconfirmed = std::mem::take(&mut self.service_writes).into_iter().filter_map(
+            |((subject, version), status)| {
+                let NewStatus::Assigned(assignment) = status else { return None };
+                (objects.services.get(&subject.key)?.metadata.resource_version == version)
+                    .then_some((subject.key, assignment.addresses))
+            },
+        );
+        let assignments =
+            allocate(&config.load_balancer, objects, settings, cluster, &unconfirmed.collect());
+        self.allocation_problems.clear();
+        for (key, service) in &objects.services {
+            let (subject, assignment) =
+                (Subject::new("Service", &service.metadata), assignments.get(key));
+            let update = service_update(service, assignment);
+            let waiting =
+                update.as_ref().map(|_| "the consensus leader has not updated its status");
+            let error = assignment.and_then(|it| it.error.as_deref()).or(waiting);
+            self.allocation_problems
+                .extend(error.map(|why| subject.problem(Reason::LoadBalancerPending, why)));
+            self.service_writes.extend(
+                update
+                    .filter(|_| cluster.is_leader)
+                    .map(|it| ((subject, service.metadata.resource_version.clone()), it)),
+            );
+        }
+    }
+
+    fn apply_plans(&mut self) {
+        let (context, mut problems) = (self.inputs.context(), Vec::new());
+        let virtual_ips = collect_virtual_ips(context, self.services.values().flatten());
+        let egress = plan_egress(context, &virtual_ips, &self.inputs.attachments, &mut problems);
+        let results =
+            self.tables.each_mut().map(|table| write_table(table, context, &virtual_ips, &egress));
+        // A single error is usually a concurrent change, which the next attempt repairs.
+        let previous_error =
+            std::mem::replace(&mut self.kernel_error, results.into_iter().find_map(Result::err));
+        let has_rules = previous_error.is_none() || self.kernel_error.is_none();
+
+        // Announce only after the rules are in place.
+        *lock(&self.outputs.elections) =
+            Some(Arc::new(layer2_requests(context, &virtual_ips, has_rules)));
+        let sessions = plan_sessions(context, &virtual_ips, &self.inputs.passwords, &mut problems);
+        let is_complete = self.inputs.store.watches.is_complete();
+        *lock(&self.outputs.status) = LoadBalancerStatus {
+            synced: is_complete && self.kernel_error.is_none(),
+            addresses: describe_addresses(context, &virtual_ips, &sessions),
+            pools: describe_pools(context, &virtual_ips),
+            acquisitions: context.lan.report.acquisitions,
+            bgp_sessions: Vec::new(),
+        };
+        self.outputs.speaker.configure(sessions);
+
+        let mut writes = self.service_writes.clone();
+        for (metadata, nodes) in egress.share_updates.into_iter().filter(|_| is_complete) {
+            let subject = Subject::new("EgressIP", &metadata);
+            problems.push(subject.problem(
+                Reason::EgressIpBlocked,
+                "this node cannot record its share of the ports in the status",
+            ));
+            writes.insert((subject, metadata.resource_version), NewStatus::PortShares(nodes));
+        }
+        send_if_changed(&self.outputs.writes, writes);
+        self.plan_problems = [problems, address_problems(context, &virtual_ips)].concat();
+        let claimed =
+            context.lan.claimed.iter().copied().filter(|it| virtual_ips.contains_key(it)).collect();
+        self.inputs.lan.claimed = claimed;
+    }
+
+    fn maintain(&mut self) {
+        self.inputs.store.changes.other |= self.kernel_error.is_some();
+        let cleanup = self.tables.iter_mut().try_for_each(TableWriter::delete_stale_flows);
+        if self.cache.is_write_due() {
+            self.cache.begin_write(self.inputs.snapshot());
+        }
+        let mut problems = self.current_problems();
+        problems.extend(cleanup.err().map(|it| {
+            Problem::new(
+                Reason::LoadBalancerFailed,
+                &format!("cannot delete conntrack entries: {it}"),
+            )
+        }));
+        let previous = std::mem::take(&mut self.problem_starts);
+        problems.retain(|problem| {
+            let key = (problem.subject.clone(), problem.condition.reason.clone());
+            let start = previous.get(&key).copied().unwrap_or_else(Instant::now);
+            self.problem_starts.insert(key, start).is_none()
+                && start.elapsed() >= PROBLEM_DEBOUNCE_DELAY
+        });
+        *lock(&self.outputs.problems) = problems;
+    }
+
+    fn current_problems(&self) -> Vec<Problem> {
+        let Inputs { store, settings, lan, .. } = &self.inputs;
+        let mut all =
+            [&settings.problems[..], &self.allocation_problems, &self.plan_problems].concat();
+        let rejected = self
+            .kernel_error
+            .as_ref()
+            .map(|it| format!("cannot install the forwarding rules: {it}"));
+        all.extend(
+            [&lan.report.error, &rejected, &self.cache.error]
+                .into_iter()
+                .flatten()
+                .map(|why| Problem::new(Reason::LoadBalancerFailed, why)),
+        );
+        if let Some((resource, why)) = store.watches.failures.first_key_value() {
+            all.push(Problem::new(
+                Reason::LoadBalancerStale,
+                &format!("cannot watch {resource}: {why}"),
+            ));
+        }
+        for session in self.outputs.speaker.status() {
+            let Some((why, router)) = session.problem.zip(store.objects.routers.get(&session.name))
+            else {
+                continue;
+            };
+            all.push(
+                Subject::new("BGPRouter", &router.metadata).problem(Reason::BgpSessionDown, &why),
+            );
+        }
+        all
+    }
+}
+
+fn write_table(
+    table: &mut TableWriter,
+    context: Context<'_>,
+    virtual_ips: &VirtualIps<'_>,
+    egress: &EgressPlan,
+) -> Result<(), NetlinkError> {
+    let (family, cluster) = (table.family, context.cluster);
+    let in_family = |address: &IpAddr| Family::of(*address) == family;
+    if !virtual_ips.keys().chain(egress.rules.iter().map(|it| &it.address)).any(in_family) {
+        return table.remove().map(drop);
+    }
+    let services =
+        virtual_ips.iter().filter(|(it, _)| in_family(it)).flat_map(|(_, it)| &it.services);
+    let frontends: Frontends = services.flat_map(|it| &it.frontends).cloned().collect();
+    let inputs = RuleInputs {
+        overlay: cluster.own_overlay(),
+        mtu: cluster.mtu,
+        egress: &egress.rules,
+        exempt_cidrs: [&cluster.pod_cidrs[..], &context.config.no_masquerade_cidrs].concat(),
+    };
+    table.write(frontends, shared_elements(family, context, virtual_ips, egress), &inputs)
+}
+
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| std::mem::replace(current, value) != *current);
+}

@@ -1,0 +1,306 @@
+//! Starts and stops the parts of the load balancer, and is the agent's handle to them.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::sync::mpsc::{self, Sender};
+use tokio::sync::watch;
+use weft_bgp::Speaker;
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::IpamService;
+use weft_config::Config;
+use weft_dataplane::DataplaneHandle;
+use weft_host::lock;
+use weft_host::pending_tasks::PendingTasks;
+use weft_kube::Kube;
+use weft_kube::events::Emitter;
+use weft_kube::problem_events::publish_problems;
+use weft_layer2::{Announcer, AnnouncerConfig, NodeKey, TICK};
+use weft_mesh::MeshHandle;
+use weft_netlink::nft::table::Table;
+use weft_overlay::addresses::OverlayAddresses;
+use weft_proto::Family;
+use weft_proto::api::Condition;
+use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus};
+
+use crate::api::{watches, writer};
+use crate::cache;
+use crate::cluster::{ClusterObserver, ClusterView};
+use crate::engine::{Engine, Input, Outputs};
+use crate::failure_detector::{FailureDetector, PROBE_INTERVAL};
+use crate::nft::TABLE;
+use crate::plan::egress::Attachment;
+use crate::plan::routes::PASSWORD_SECRET;
+use crate::problem::Subject;
+
+/// Number of updates that may wait for the engine. One update can be a page of 500 objects.
+const INPUT_QUEUE_LEN: usize = 64;
+/// How long a node keeps its addresses while its agent is down.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(60);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(20);
+
+/// The handles that the load balancer needs.
+pub struct BalancerInputs {
+    /// The agent's configuration.
+    pub config: Arc<Config>,
+    /// The API server client and the emitter of Events, if there is an API server.
+    pub kubernetes: Option<(Kube, Emitter)>,
+    /// The source of the nodes' addresses and liveness.
+    pub mesh: MeshHandle,
+    /// The source of the members, the pod CIDRs, and whether this node is the leader.
+    pub consensus: ConsensusHandle,
+    /// The source of this node's pods.
+    pub ipam: Arc<IpamService>,
+    /// The source of the nodes' overlay addresses.
+    pub addresses: Arc<OverlayAddresses>,
+    /// The source of the tunnel's MTU.
+    pub dataplane: DataplaneHandle,
+}
+
+/// The running load balancer.
+pub struct Balancer {
+    config: Arc<Config>,
+    outputs: Arc<Outputs>,
+    is_stopping: AtomicBool,
+    engine: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl Balancer {
+    /// Starts the load balancer if it is configured, and otherwise removes what it has left.
+    pub fn start(inputs: BalancerInputs, tasks: &mut PendingTasks) -> Result<Option<Arc<Self>>> {
+        let BalancerInputs { config, kubernetes, mesh, consensus, ipam, addresses, dataplane } =
+            inputs;
+        let Some((kube, events)) = kubernetes.filter(|_| config.load_balancer.is_enabled) else {
+            if config.load_balancer.is_enabled {
+                tracing::warn!("the load balancer is off, because it needs Kubernetes");
+            }
+            return remove(&config).map(|_| None);
+        };
+        let observer = ClusterObserver {
+            node_name: config.node_name.clone(),
+            mesh,
+            consensus,
+            addresses,
+            dataplane,
+            transitions: BTreeMap::new(),
+        };
+        let outputs = Arc::new(Outputs {
+            status: Mutex::default(),
+            problems: Mutex::default(),
+            elections: Mutex::default(),
+            writes: watch::Sender::default(),
+            password_keys: watch::Sender::default(),
+            speaker: Speaker::new(tokio::runtime::Handle::current()),
+        });
+        let balancer = Arc::new(Self {
+            config,
+            outputs,
+            is_stopping: AtomicBool::new(false),
+            engine: Mutex::default(),
+        });
+        tasks.add(balancer.clone().run(observer, ipam, kube, events));
+        Ok(Some(balancer))
+    }
+
+    /// Runs all parts. It returns only after a failure, which makes the agent restart.
+    async fn run(
+        self: Arc<Self>,
+        mut observer: ClusterObserver,
+        ipam: Arc<IpamService>,
+        kube: Kube,
+        events: Emitter,
+    ) {
+        let cluster = loop {
+            match observer.observe() {
+                Some(cluster) => break cluster,
+                None => tokio::time::sleep(JOIN_POLL_INTERVAL).await,
+            }
+        };
+        let mut leases = ipam.watch();
+        let engine = match self.spawn_threads(cluster, attachments(&ipam)) {
+            Ok(engine) => engine,
+            Err(error) => return tracing::error!("cannot start the load balancer: {error:#}"),
+        };
+        let (consensus, members) = (observer.consensus.clone(), observer.consensus.clone());
+        let api = kube.watch_client().with_agent_count(move || members.ledger().members().count());
+        let follow_leases = async {
+            while leases.changed().await.is_ok()
+                && engine.send(Input::Attachments(attachments(&ipam))).await.is_ok()
+            {}
+        };
+        // The other nodes' problems become Events on their Nodes.
+        let problems = || consensus.is_leader().then(|| self.problems_by_object());
+        tokio::select! {
+            () = engine.closed() => {}
+            () = follow_leases => {}
+            () = follow_cluster(observer, &self.outputs, &engine) => {}
+            () = follow_passwords(&kube, self.outputs.password_keys.subscribe(), &engine) => {}
+            () = watches::run(api, &self.config.node_name, engine.clone()) => {}
+            () = writer::run(kube.clone(), events.clone(), self.outputs.writes.subscribe()) => {}
+            () = publish_problems(&events, problems, Subject::reference) => {}
+        }
+    }
+
+    /// Starts the engine and the elections, and returns the engine's input queue. The elections have
+    /// their own thread, so that a large change of the rules does not delay a heartbeat.
+    fn spawn_threads(
+        self: &Arc<Self>,
+        cluster: ClusterView,
+        attachments: Vec<Attachment>,
+    ) -> Result<Sender<Input>> {
+        let announcer = Announcer::open(AnnouncerConfig {
+            table: TABLE,
+            cluster: cluster.id,
+            node: NodeKey::of(&cluster.me),
+            grace_period: RESTART_GRACE_PERIOD,
+        })?;
+        let ((inputs, queue), report, this) =
+            (mpsc::channel(INPUT_QUEUE_LEN), announcer.report(), self.clone());
+        let run_engine = move || match Engine::open(
+            this.config.clone(),
+            this.outputs.clone(),
+            cluster,
+            report,
+            attachments,
+        ) {
+            Ok(engine) => engine.run(queue, || this.is_stopping.load(Ordering::Relaxed)),
+            Err(error) => tracing::error!("cannot start the load balancer: {error}"),
+        };
+        *lock(&self.engine) =
+            Some(std::thread::Builder::new().name("balancer".to_owned()).spawn(run_engine)?);
+        let (outputs, engine) = (self.outputs.clone(), inputs.clone());
+        std::thread::Builder::new()
+            .name("layer2".to_owned())
+            .spawn(move || run_elections(announcer, &outputs, &engine))?;
+        Ok(inputs)
+    }
+
+    /// Writes pending changes to the cache file, and stops the threads. The kernel keeps forwarding.
+    pub fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        lock(&self.engine).take().map(JoinHandle::join);
+    }
+
+    /// Returns the load balancer's section of `agent status`.
+    pub fn status(&self) -> LoadBalancerStatus {
+        let sessions = self.outputs.speaker.status().into_iter().map(|it| BgpSessionStatus {
+            router: it.name,
+            address: it.address.ip(),
+            established: it.is_established,
+            bfd_up: it.is_bfd_up,
+            routes: it.announced,
+            problem: it.problem,
+        });
+        LoadBalancerStatus {
+            bgp_sessions: sessions.collect(),
+            ..lock(&self.outputs.status).clone()
+        }
+    }
+
+    /// Returns one health condition for each kind of problem.
+    pub fn conditions(&self) -> Vec<Condition> {
+        let mut by_reason = BTreeMap::new();
+        for condition in lock(&self.outputs.problems).iter().map(|it| &it.condition) {
+            by_reason
+                .entry(condition.reason.clone())
+                .and_modify(|(_, more)| *more += 1)
+                .or_insert_with(|| (condition.clone(), 0));
+        }
+        let summarize = |(first, more): (Condition, usize)| match more {
+            0 => first,
+            _ => Condition { message: format!("{} (and {more} more)", first.message), ..first },
+        };
+        by_reason.into_values().map(summarize).collect()
+    }
+
+    fn problems_by_object(&self) -> BTreeMap<Subject, Vec<Condition>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for problem in lock(&self.outputs.problems).iter() {
+            let Some(subject) = &problem.subject else { continue };
+            all.entry(subject.clone()).or_default().push(problem.condition.clone());
+        }
+        all
+    }
+}
+
+fn run_elections(mut announcer: Announcer, outputs: &Outputs, engine: &Sender<Input>) {
+    let mut reported = announcer.report();
+    while !engine.is_closed() {
+        let requests = lock(&outputs.elections).clone();
+        if let Some(requests) = requests {
+            announcer.tick(&requests);
+        }
+        if let Ok(permit) = engine.try_reserve() {
+            let has_changed = std::mem::replace(&mut reported, announcer.report()) != reported;
+            permit.send(Input::Tick(has_changed.then(|| reported.clone())));
+        }
+        std::thread::sleep(TICK);
+    }
+}
+
+async fn follow_cluster(mut observer: ClusterObserver, outputs: &Outputs, engine: &Sender<Input>) {
+    let mut detector = FailureDetector::default();
+    loop {
+        let next_round = tokio::time::sleep(PROBE_INTERVAL);
+        if let Some(mut cluster) = observer.observe() {
+            if !lock(&outputs.status).addresses.is_empty() {
+                cluster.failed = detector.probe(&cluster, &observer.suspects()).await;
+            }
+            let _ = engine.send(Input::Cluster(cluster)).await;
+        }
+        next_round.await;
+    }
+}
+
+/// Reads the Secret with the BGP passwords while any is needed. After an error, the old ones stay.
+async fn follow_passwords(
+    kube: &Kube,
+    mut keys: watch::Receiver<Vec<String>>,
+    engine: &Sender<Input>,
+) {
+    while keys.wait_for(|it| !it.is_empty()).await.is_ok() {
+        if let Ok(data) = kube.secret_data(PASSWORD_SECRET).await {
+            // `kubectl create secret --from-file` keeps the file's last line break.
+            let decode = |bytes: &[u8]| {
+                String::from_utf8_lossy(bytes).trim_end_matches(['\r', '\n']).to_owned()
+            };
+            let passwords =
+                data.into_iter().flatten().map(|(key, value)| (key, decode(&value.0))).collect();
+            let _ = engine.send(Input::Passwords(passwords)).await;
+        }
+        let _ = tokio::time::timeout(PASSWORD_POLL_INTERVAL, keys.changed()).await;
+    }
+}
+
+fn attachments(ipam: &IpamService) -> Vec<Attachment> {
+    ipam.with_leases(|leases| {
+        let wired = leases.values().filter(|it| !it.host_ifname.is_empty());
+        wired
+            .map(|it| Attachment {
+                veth: it.host_ifname.clone(),
+                pod: it.pod.clone().filter(|it| {
+                    it.split_once('/').is_some_and(|(namespace, _)| !namespace.is_empty())
+                }),
+                uid: it.uid.clone(),
+            })
+            .collect()
+    })
+}
+
+/// Removes the load balancer's rules and its cache file. Returns whether there were rules.
+pub fn remove(config: &Config) -> Result<bool> {
+    let _ = std::fs::remove_file(config.state_dir.join(cache::FILE));
+    let mut had_rules = weft_layer2::remove(TABLE)
+        .context("cannot remove the load balancer's ARP and NDP rules")?;
+    for family in Family::ALL {
+        had_rules |= Table::open(family.af_number(), TABLE, Vec::new())?
+            .remove()
+            .context("cannot remove the load balancer's rules")?;
+    }
+    Ok(had_rules)
+}

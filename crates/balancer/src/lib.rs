@@ -1,0 +1,31 @@
+//! LoadBalancer IPs, egress IPs, and the API server's virtual IP.
+//!
+//! ```text
+//! api::watches ─► store ─► allocate ─► api::writer
+//!                   └────► plan ─► nft (packets), weft-layer2 (ARP, NDP), weft-bgp, report
+//! ```
+//!
+//! `store`, `allocate` and `plan` are pure. `engine` is the thread that runs them, and [`Balancer`]
+//! is the agent's handle to it. `docs/design/load-balancer.md` explains the design.
+
+mod allocate;
+mod api;
+pub mod api_vip;
+mod cache;
+mod cluster;
+mod engine;
+mod failure_detector;
+mod handle;
+pub mod metallb;
+mod nft;
+mod objects;
+mod plan;
+mod problem;
+mod report;
+mod resources;
+mod settings;
+mod store;
+#[cfg(test)]
+mod tests;
+
+pub use handle::{Balancer, BalancerInputs, remove};

@@ -1,0 +1,81 @@
+//! The rules that give a pod's connections its egress IP.
+
+use ipnet::IpNet;
+use weft_netlink::nft::expr::{REG, Rule};
+use weft_netlink::nft::table::{ChainSpec, Table};
+use weft_netlink::uapi::*;
+use weft_proto::Family;
+use weft_proto::names::{BRIDGE, POD_GROUP};
+
+use super::sets::{NODES, POD_CLASSES};
+use crate::plan::egress::{DEFAULT_CLASS, SourceNat};
+
+/// Chain priority before all masquerading. The first NAT decision wins.
+const PRIORITY_BEFORE_MASQUERADE: i32 = NF_IP_PRI_NAT_SRC - 10;
+
+pub(super) fn egress_chains(
+    table: &Table,
+    family: Family,
+    all: &[SourceNat],
+    exempt_cidrs: &[IpNet],
+) -> Vec<ChainSpec> {
+    if !all.iter().any(|it| Family::of(it.address) == family) {
+        return Vec::new();
+    }
+    let exempt = |cidrs: &[IpNet]| -> Vec<Rule> {
+        let own = cidrs.iter().filter(|it| Family::of_net(it) == family);
+        own.map(|it| Rule::default().destination(*it).verdict(NF_ACCEPT, None)).collect()
+    };
+    let mut classify = exempt(exempt_cidrs);
+    classify.extend([
+        Rule::default()
+            .load_address(false, family, REG)
+            .lookup(&table.set_name(NODES), REG, None)
+            .verdict(NF_ACCEPT, None),
+        Rule::default()
+            .load_iif(REG)
+            .lookup(&table.set_name(POD_CLASSES), REG, Some(REG))
+            .store_priority()
+            .goto("egress-class"),
+        // The pod may need an egress IP. It retransmits the packet once the agent has classified it.
+        Rule::default().verdict(NF_DROP, None),
+    ]);
+    let leaving = Rule::default().iif_group(POD_GROUP).not_oif_prefix(BRIDGE).goto("egress");
+    let mut chains = vec![
+        ChainSpec::new("postrouting", [leaving]).with_hook(
+            "nat",
+            NF_INET_POST_ROUTING,
+            PRIORITY_BEFORE_MASQUERADE,
+        ),
+        ChainSpec::new("egress", classify),
+    ];
+    let in_class = |class| Rule::default().has_priority(class).set_priority(0);
+    let mut dispatch = vec![in_class(DEFAULT_CLASS).verdict(NF_ACCEPT, None)];
+    let (own, other_family): (Vec<&SourceNat>, Vec<_>) =
+        all.iter().partition(|it| Family::of(it.address) == family);
+    for nat in own {
+        let [select, translate] = ["egress", "snat"].map(|it| format!("{it}-{:08x}", nat.class));
+        dispatch.push(in_class(nat.class).goto(&select));
+        let mut rules = exempt(&nat.excluded);
+        let destinations = nat.destinations.iter().filter(|it| Family::of_net(it) == family);
+        rules.extend(destinations.map(|it| Rule::default().destination(*it).goto(&translate)));
+        rules.extend(nat.destinations.is_empty().then(|| Rule::default().goto(&translate)));
+        chains
+            .extend([ChainSpec::new(&select, rules), ChainSpec::new(&translate, snat_rules(nat))]);
+    }
+    dispatch.extend(other_family.iter().map(|it| in_class(it.class).verdict(NF_ACCEPT, None)));
+    dispatch.push(Rule::default().verdict(NF_DROP, None));
+    chains.push(ChainSpec::new("egress-class", dispatch));
+    chains
+}
+
+/// Translates the protocols whose replies the address's owner can assign to a node, and drops others.
+fn snat_rules(nat: &SourceNat) -> impl Iterator<Item = Rule> + '_ {
+    let icmp = if nat.address.is_ipv6() { IPPROTO_ICMPV6 } else { IPPROTO_ICMP };
+    let translate = nat.port_blocks.iter().flat_map(move |blocks| {
+        let [first, last] = [[*blocks.start(), 0], [*blocks.end(), 0xff]].map(u16::from_be_bytes);
+        [IPPROTO_TCP, IPPROTO_UDP, icmp]
+            .map(|it| Rule::default().l4proto(it).snat_to_ports(nat.address, first, last))
+    });
+    translate.chain([Rule::default().verdict(NF_DROP, None)])
+}

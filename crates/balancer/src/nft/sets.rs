@@ -1,0 +1,181 @@
+//! The sets and maps, and their elements. A node appears in them as a 31-bit *node number*.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weft_layer2::NodeKey;
+use weft_netlink::nft::expr::{ifname, octets};
+use weft_netlink::nft::table::{Element, SetSpec};
+use weft_netlink::nft::types::{CLASSID, IFNAME, IPV4, IPV6, MARK, PORT, PROTO};
+use weft_proto::Family;
+
+use crate::plan::Context;
+use crate::plan::addresses::VirtualIps;
+use crate::plan::buckets::{ENDPOINT_BUCKETS, assign_buckets, select_range};
+use crate::plan::egress::EgressPlan;
+use crate::plan::frontends::{Backends, Frontend};
+
+/// All virtual IPs.
+pub(super) const ADDRESSES: &str = "addresses";
+/// The virtual IPs that no other host uses.
+pub(super) const CLAIMED: &str = "claimed";
+/// Maps a node to its overlay address.
+pub(super) const GATEWAYS: &str = "gateways";
+pub(super) const FRONTENDS: &str = "frontends";
+/// The frontends whose new connections stay on this node.
+pub(super) const STAYS_LOCAL: &str = "stays-local";
+/// The frontends that have source ranges.
+pub(super) const RESTRICTED: &str = "restricted";
+/// A frontend, and the first and last address of a range that may use it.
+pub(super) const SOURCE_RANGES: &str = "source-ranges";
+/// Maps a frontend and a hash bucket to a node.
+pub(super) const BUCKETS: &str = "buckets";
+/// Maps a frontend and a hash bucket to a local endpoint.
+pub(super) const ENDPOINTS: &str = "endpoints";
+/// A frontend, and a node in its ring.
+pub(super) const RING: &str = "ring";
+/// Maps a frontend to the node that follows this one in its ring.
+pub(super) const SUCCESSORS: &str = "successors";
+/// A frontend and this node's successor. A search that began there ends here.
+pub(super) const SEARCH_ENDS: &str = "search-ends";
+/// Maps a connection that began on this node to the node that was chosen for it.
+pub(super) const FLOWS: &str = "flows";
+/// The TCP connections that no node has, and those of them that were first seen only recently.
+pub(super) const ORPHANS: &str = "orphans";
+pub(super) const RECENT_ORPHANS: &str = "recent-orphans";
+/// Maps an egress IP and a block of 256 ports to another node.
+pub(super) const PORT_BLOCKS: &str = "port-blocks";
+/// Maps a pod's veth to its egress class.
+pub(super) const POD_CLASSES: &str = "pod-classes";
+/// The nodes' underlay addresses.
+pub(super) const NODES: &str = "nodes";
+
+pub(super) const FLOW_TIMEOUT: Duration = Duration::from_secs(180);
+const MAX_FLOWS: u32 = 262_144;
+/// How long the segments of an unknown connection are dropped before one gets a reset. The nodes
+/// may disagree about the ring for a moment.
+const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(40);
+const MAX_ORPHANS: u32 = 65_536;
+
+pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
+    let ip = if family.is_ipv6() { IPV6 } else { IPV4 };
+    let by_frontend = |name, more: &[u32], value: &[u32]| {
+        SetSpec::new(name, &[&[ip, PROTO, PORT], more].concat(), value)
+    };
+    let by_flow = |name, value: &[u32]| SetSpec::new(name, &[ip, PROTO, PORT, ip, PORT], value);
+    vec![
+        SetSpec::new(ADDRESSES, &[ip], &[]),
+        SetSpec::new(CLAIMED, &[ip], &[]),
+        SetSpec::new(GATEWAYS, &[CLASSID], &[ip]),
+        by_frontend(FRONTENDS, &[], &[]),
+        by_frontend(STAYS_LOCAL, &[], &[]),
+        by_frontend(RESTRICTED, &[], &[]),
+        by_frontend(SOURCE_RANGES, &[ip, ip], &[]),
+        // `mark` stands in for the bucket, because `nft` has no sized integer type.
+        by_frontend(BUCKETS, &[MARK], &[CLASSID]),
+        by_frontend(ENDPOINTS, &[MARK], &[ip, PORT]),
+        by_frontend(RING, &[CLASSID], &[]),
+        by_frontend(SUCCESSORS, &[], &[CLASSID]),
+        by_frontend(SEARCH_ENDS, &[CLASSID], &[]),
+        by_flow(FLOWS, &[CLASSID]).dynamic(MAX_FLOWS, Some(FLOW_TIMEOUT)),
+        by_flow(ORPHANS, &[]).dynamic(MAX_ORPHANS, Some(ORPHAN_TIMEOUT)),
+        by_flow(RECENT_ORPHANS, &[]).dynamic(MAX_ORPHANS, Some(ORPHAN_GRACE_PERIOD)),
+        SetSpec::new(PORT_BLOCKS, &[ip, PORT], &[CLASSID]),
+        SetSpec::new(POD_CLASSES, &[IFNAME], &[CLASSID]),
+        SetSpec::new(NODES, &[ip], &[]),
+    ]
+}
+
+pub(super) fn node_number(node: NodeKey) -> u32 {
+    (node.score(0) >> 33) as u32
+}
+
+fn encode_node(node: NodeKey) -> [u8; 4] {
+    node_number(node).to_ne_bytes()
+}
+
+fn encode_port(port: u16) -> [u8; 4] {
+    (u32::from(port) << 16).to_be_bytes()
+}
+
+/// Returns the elements of one frontend on the node `me`.
+pub(super) fn frontend_elements(
+    me: NodeKey,
+    Frontend { address, protocol }: Frontend,
+    backends: &Backends,
+) -> Vec<Element> {
+    let frontend =
+        [&octets(address.ip())[..], &[protocol, 0, 0, 0], &encode_port(address.port())].concat();
+    let element = |set, more: &[u8], value: &[u8]| Element {
+        set,
+        key: [&frontend, more].concat(),
+        value: value.into(),
+    };
+    let Backends { weights, ring, local, stays_local, source_ranges, .. } = backends;
+    let mut all = vec![element(FRONTENDS, &[], &[])];
+    all.extend(stays_local.then(|| element(STAYS_LOCAL, &[], &[])));
+    if let Some(ranges) = source_ranges {
+        all.push(element(RESTRICTED, &[], &[]));
+        all.extend(ranges.iter().map(|it| {
+            element(SOURCE_RANGES, &[it.network(), it.broadcast()].map(octets).concat(), &[])
+        }));
+    }
+    for (bucket, node) in assign_buckets(weights) {
+        all.push(element(BUCKETS, &bucket.to_ne_bytes(), &encode_node(node)));
+    }
+    for (bucket, endpoint) in select_range(&ENDPOINT_BUCKETS, local.len()).zip(local.iter().cycle())
+    {
+        let value = [&octets(endpoint.ip())[..], &encode_port(endpoint.port())].concat();
+        all.push(element(ENDPOINTS, &bucket.to_ne_bytes(), &value));
+    }
+    all.extend(ring.iter().map(|node| element(RING, &encode_node(*node), &[])));
+    if let Some(successor) =
+        ring.iter().find(|it| **it > me).or(ring.first()).copied().map(encode_node)
+    {
+        all.push(element(SUCCESSORS, &[], &successor));
+        all.extend(ring.contains(&me).then(|| element(SEARCH_ENDS, &successor, &[])));
+    }
+    all
+}
+
+/// Returns the elements that belong to no frontend.
+pub(crate) fn shared_elements(
+    family: Family,
+    context: Context<'_>,
+    virtual_ips: &VirtualIps<'_>,
+    egress: &EgressPlan,
+) -> BTreeSet<Element> {
+    let in_family = |address: &IpAddr| Family::of(*address) == family;
+    let member = |set, address: IpAddr| Element { set, key: octets(address), value: Vec::new() };
+    let mut all = Vec::new();
+    for (&address, ip) in virtual_ips.iter().filter(|(it, _)| in_family(it)) {
+        all.push(member(ADDRESSES, address));
+        all.extend((!context.lan.is_unclaimed(address, ip.pool)).then(|| member(CLAIMED, address)));
+    }
+    for (name, node) in &context.cluster.members {
+        all.extend(node.underlay.iter().copied().filter(in_family).map(|it| member(NODES, it)));
+        let gateway =
+            node.overlay.iter().copied().find(in_family).filter(|_| *name != context.cluster.me);
+        all.extend(gateway.map(|it| Element {
+            set: GATEWAYS,
+            key: encode_node(NodeKey::of(name)).into(),
+            value: octets(it),
+        }));
+    }
+    for (address, blocks, node) in egress.remote_shares.iter().filter(|(it, ..)| in_family(it)) {
+        let key = |block| [&octets(*address)[..], &[block, 0, 0, 0]].concat();
+        all.extend(blocks.clone().map(|it| Element {
+            set: PORT_BLOCKS,
+            key: key(it),
+            value: encode_node(*node).into(),
+        }));
+    }
+    all.extend(egress.classes.iter().map(|(veth, class)| Element {
+        set: POD_CLASSES,
+        key: ifname(veth).into(),
+        value: class.to_ne_bytes().into(),
+    }));
+    all.into_iter().collect()
+}

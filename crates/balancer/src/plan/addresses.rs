@@ -1,0 +1,88 @@
+//! Combines the users of each address, and decides how suitable this node is to announce it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weft_layer2::{Priority, Request};
+
+use super::Context;
+use super::frontends::ServiceAddress;
+use crate::problem::Subject;
+use crate::resources::{Announcement, Pool, matches_any};
+
+/// kubeadm puts this label on control plane nodes, so it cannot rule a node out in a small cluster.
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// An address of a pool that is in use.
+#[derive(Debug)]
+pub(crate) struct VirtualIp<'a> {
+    pub pool_name: &'a str,
+    pub pool: &'a Pool,
+    /// Whether the pool's node selectors match this node.
+    pub is_node_selected: bool,
+    pub services: Vec<&'a ServiceAddress>,
+    /// The EgressIP that has the address, if no Service does.
+    pub egress: Option<Subject>,
+}
+
+pub(crate) type VirtualIps<'a> = BTreeMap<IpAddr, VirtualIp<'a>>;
+
+impl VirtualIp<'_> {
+    pub(crate) fn users(&self) -> impl Iterator<Item = &Subject> {
+        self.services.iter().map(|it| &it.service).chain(&self.egress)
+    }
+}
+
+pub(crate) fn collect_virtual_ips<'a>(
+    context: Context<'a>,
+    services: impl Iterator<Item = &'a ServiceAddress>,
+) -> VirtualIps<'a> {
+    let (mut all, node_addresses) = (VirtualIps::new(), context.cluster.node_addresses());
+    let unused = |address| {
+        let (pool_name, pool) =
+            context.settings.pool_of(address).filter(|_| !node_addresses.contains(&address))?;
+        let is_node_selected = matches_any(&pool.node_selectors, context.objects.node_labels());
+        Some(VirtualIp { pool_name, pool, is_node_selected, services: Vec::new(), egress: None })
+    };
+    for service in services {
+        let Some(new) = unused(service.address) else { continue };
+        all.entry(service.address).or_insert(new).services.push(service);
+    }
+    for (name, spec) in &context.settings.egress_ips {
+        for &address in &spec.addresses {
+            let Some(new) = unused(address) else { continue };
+            let egress = context
+                .objects
+                .egress_ips
+                .get(name)
+                .map(|it| Subject::new("EgressIP", &it.metadata));
+            all.entry(address).or_insert(VirtualIp { egress, ..new });
+        }
+    }
+    all
+}
+
+/// Returns this node's part in each election. `has_rules` is false if it cannot forward packets.
+pub(crate) fn layer2_requests(
+    context: Context<'_>,
+    all: &VirtualIps<'_>,
+    has_rules: bool,
+) -> BTreeMap<IpAddr, Request> {
+    let is_connected = has_rules && !context.cluster.is_in_minority();
+    let is_cordoned = context.objects.nodes.values().any(|it| it.spec.unschedulable);
+    let is_excluded = context.objects.node_labels().contains_key(EXCLUDE_LABEL);
+    let request = |ip: &VirtualIp<'_>| {
+        let lacks_endpoint = ip.services.iter().any(|it| it.prefers_other_node);
+        // Each criterion outweighs all later ones.
+        let criteria = [is_connected, !lacks_endpoint, !is_cordoned, !is_excluded];
+        let priority = Priority(criteria.into_iter().fold(1, |bits, it| bits << 1 | u8::from(it)));
+        Request {
+            priority: if ip.is_node_selected { priority } else { Priority::INELIGIBLE },
+            interfaces: ip.pool.interfaces.clone(),
+        }
+    };
+    all.iter()
+        .filter(|(_, it)| it.pool.announces_by(Announcement::Layer2))
+        .map(|(address, it)| (*address, request(it)))
+        .collect()
+}

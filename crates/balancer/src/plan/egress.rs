@@ -1,0 +1,211 @@
+//! Decides which egress IP and which source ports each local pod uses.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
+use weft_layer2::{Holder, NodeKey};
+use weft_proto::api::Reason;
+
+use super::Context;
+use super::addresses::VirtualIps;
+use crate::cluster::ClusterView;
+use crate::objects::{Metadata, oldest_first};
+use crate::problem::{Problem, Subject};
+use crate::resources::{Egress, Resource};
+use crate::settings::PORT_BLOCKS;
+
+/// The class of the pods that no EgressIP selects.
+pub(crate) const DEFAULT_CLASS: u32 = 0;
+
+/// A pod's interface on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Attachment {
+    pub veth: String,
+    /// `namespace/name`, unless the container is not a Kubernetes pod.
+    pub pod: Option<String>,
+    pub uid: Option<String>,
+}
+
+/// The SNAT rule for one address of an EgressIP.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SourceNat {
+    /// Identifies the EgressIP's pods.
+    pub class: u32,
+    pub address: IpAddr,
+    /// The high bytes of this node's ports, or `None` if connections must be dropped.
+    pub port_blocks: Option<RangeInclusive<u8>>,
+    pub destinations: Vec<IpNet>,
+    pub excluded: Vec<IpNet>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct EgressPlan {
+    pub rules: Vec<SourceNat>,
+    /// The class of each veth. A pod without one cannot connect to the outside yet.
+    pub classes: BTreeMap<String, u32>,
+    /// The port blocks of the other nodes, to which this node forwards replies.
+    pub remote_shares: Vec<(IpAddr, RangeInclusive<u8>, NodeKey)>,
+    /// The new `status.portShares` of the EgressIPs in which this node takes or frees a share.
+    pub share_updates: Vec<(Metadata, Vec<String>)>,
+}
+
+/// A valid EgressIP.
+struct Policy<'a> {
+    class: u32,
+    object: &'a Resource,
+    spec: &'a Egress,
+}
+
+pub(crate) fn plan_egress(
+    context: Context<'_>,
+    all: &VirtualIps<'_>,
+    attachments: &[Attachment],
+    problems: &mut Vec<Problem>,
+) -> EgressPlan {
+    let policies =
+        oldest_first(&context.objects.egress_ips).into_iter().filter_map(|(name, object)| {
+            let class = NodeKey::of(name).score(0) as u32 | 1;
+            Some(Policy { class, object, spec: context.settings.egress_ips.get(name)? })
+        });
+    let (policies, mut plan) = (Vec::from_iter(policies), EgressPlan::default());
+    if policies.is_empty() {
+        return plan;
+    }
+    for attachment in attachments {
+        let class = classify(context, &policies, attachment, problems);
+        plan.classes.extend(class.map(|it| (attachment.veth.clone(), it)));
+    }
+    for policy in &policies {
+        let errors = plan.add_policy(context, all, policy);
+        problems.extend(errors.iter().map(|why| policy.problem(why)));
+    }
+    plan
+}
+
+/// Returns a pod's class, or `None` if its labels are needed and unknown.
+fn classify(
+    context: Context<'_>,
+    policies: &[Policy<'_>],
+    attachment: &Attachment,
+    problems: &mut Vec<Problem>,
+) -> Option<u32> {
+    let Some(key) = &attachment.pod else { return Some(DEFAULT_CLASS) };
+    let (namespace, _) = key.split_once('/')?;
+    let labels = &context.objects.namespaces.get(namespace)?.metadata.labels;
+    let pod = context.objects.pods.get(key).map(|it| &it.metadata);
+    let pod =
+        pod.filter(|pod| attachment.uid.as_deref().is_none_or(|uid| uid == pod.runtime_uid()));
+    for policy in policies.iter().filter(|it| it.spec.namespace_selector.matches(labels)) {
+        let selector = &policy.spec.pod_selector;
+        if *selector != crate::resources::Selector::default() && !selector.matches(&pod?.labels) {
+            continue;
+        }
+        let mut pools = policy.spec.addresses.iter().filter_map(|it| context.settings.pool_of(*it));
+        match pools.find(|(_, pool)| !pool.admits_namespace(namespace, labels)) {
+            Some((name, _)) => problems.push(policy.problem(&format!(
+                "it does not apply to the namespace {namespace}, which may not use the pool {name}"
+            ))),
+            None => return Some(policy.class),
+        }
+    }
+    Some(DEFAULT_CLASS)
+}
+
+impl EgressPlan {
+    /// Adds the rules of an EgressIP, and returns the reasons why it does not work.
+    fn add_policy(
+        &mut self,
+        context: Context<'_>,
+        all: &VirtualIps<'_>,
+        policy: &Policy<'_>,
+    ) -> Vec<String> {
+        let (Policy { class, object, spec }, me) = (policy, &context.cluster.me);
+        let shares: Vec<_> =
+            object.status.port_shares.iter().take(spec.max_nodes()).cloned().collect();
+        let (has_pods, mut errors) = (self.classes.values().any(|it| it == class), Vec::new());
+        let updated = update_shares(shares.clone(), spec.max_nodes(), context.cluster, has_pods);
+        if has_pods && !updated.contains(me) {
+            errors.push(format!("connections from node {me} are dropped, because its pods run on more than maxNodes nodes"));
+        }
+        self.share_updates.extend((updated != shares).then(|| (object.metadata.clone(), updated)));
+        let blocks = |share| port_blocks(share, spec.max_nodes());
+        for &address in &spec.addresses {
+            let usable = check_address(context, all, address, has_pods);
+            errors.extend(
+                usable.err().map(|why| format!("connections are dropped, because {address} {why}")),
+            );
+            if usable.is_ok() {
+                let remote =
+                    shares.iter().enumerate().filter(|(_, node)| !node.is_empty() && *node != me);
+                self.remote_shares.extend(
+                    remote.map(|(share, node)| (address, blocks(share), NodeKey::of(node))),
+                );
+            }
+            self.rules.push(SourceNat {
+                class: *class,
+                address,
+                port_blocks: shares
+                    .iter()
+                    .position(|it| it == me)
+                    .filter(|_| usable.is_ok())
+                    .map(blocks),
+                destinations: spec.destination_cidrs.clone(),
+                excluded: spec.excluded_cidrs.clone(),
+            });
+        }
+        errors
+    }
+}
+
+impl Policy<'_> {
+    fn problem(&self, why: &str) -> Problem {
+        Subject::new("EgressIP", &self.object.metadata).problem(Reason::EgressIpBlocked, why)
+    }
+}
+
+fn check_address(
+    context: Context<'_>,
+    all: &VirtualIps<'_>,
+    address: IpAddr,
+    has_pods: bool,
+) -> Result<(), &'static str> {
+    let ip = all.get(&address).ok_or("is in no pool, or belongs to a node")?;
+    ip.egress.as_ref().ok_or("belongs to a Service")?;
+    if matches!(context.lan.holders(address), [Holder::OtherHost(_)]) {
+        return Err("belongs to another host");
+    }
+    let can_send =
+        context.lan.interface(address, ip.pool).is_some() || context.settings.uses_bgp(ip.pool);
+    (can_send || !has_pods)
+        .then_some(())
+        .ok_or("is not on a LAN of the pod's node, and is not announced by BGP")
+}
+
+/// Takes or frees this node's share. If there are enough, every node has one before it needs it.
+pub(crate) fn update_shares(
+    mut shares: Vec<String>,
+    max_nodes: usize,
+    cluster: &ClusterView,
+    has_pods: bool,
+) -> Vec<String> {
+    let wants_share = has_pods || cluster.members.len() <= max_nodes;
+    match (
+        shares.iter().position(|it| *it == cluster.me),
+        shares.iter().position(|it| !cluster.members.contains_key(it)),
+    ) {
+        (Some(own), _) if !wants_share => shares[own].clear(),
+        // A new share comes first, because an unknown name may be a node that has just joined.
+        (None, _) if wants_share && shares.len() < max_nodes => shares.push(cluster.me.clone()),
+        (None, Some(free)) if wants_share => shares[free].clone_from(&cluster.me),
+        _ => {}
+    }
+    shares
+}
+
+/// Returns the high bytes of the ports in one of `shares` equal shares.
+pub(crate) fn port_blocks(share: usize, shares: usize) -> RangeInclusive<u8> {
+    let start = |share| 256 - PORT_BLOCKS + share * PORT_BLOCKS / shares;
+    start(share) as u8..=(start(share + 1) - 1) as u8
+}

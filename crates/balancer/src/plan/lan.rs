@@ -1,0 +1,65 @@
+//! The results of the layer 2 elections, including those that must outlast an agent restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use weft_layer2::{Holder, Interface, NodeKey, Report};
+
+use crate::cluster::{ClusterView, Liveness};
+use crate::resources::{Announcement, Pool};
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct LanView {
+    /// The names of the other nodes on each interface's LAN.
+    pub neighbors: BTreeMap<String, BTreeSet<String>>,
+    /// The addresses that a node of the cluster has owned since another host last answered for them.
+    pub claimed: BTreeSet<IpAddr>,
+    #[serde(skip)]
+    pub report: Report,
+}
+
+impl LanView {
+    /// Takes in a report. Returns true if the forwarding of any Service may have to change.
+    pub(crate) fn update(&mut self, report: Report, cluster: &ClusterView) -> bool {
+        let mut has_changed =
+            report.failed != self.report.failed || report.interfaces != self.report.interfaces;
+        for (interface, heard) in &report.neighbors {
+            let known = self.neighbors.entry(interface.clone()).or_default();
+            // Silence means nothing while either agent is down or has just started.
+            let members = cluster.members.iter().filter(|(name, it)| {
+                heard.contains(&NodeKey::of(name))
+                    || it.liveness != Liveness::Up && known.contains(*name)
+            });
+            let current = members.map(|(name, _)| name.clone()).collect();
+            has_changed |= std::mem::replace(known, current) != *known;
+        }
+        for (address, holders) in &report.holders {
+            match holders.first() {
+                Some(Holder::OtherHost(_)) => self.claimed.remove(address),
+                Some(_) => self.claimed.insert(*address),
+                None => continue,
+            };
+        }
+        self.report = report;
+        has_changed
+    }
+
+    /// Returns the interface on which this node takes part in the election for an address.
+    pub(crate) fn interface(&self, address: IpAddr, pool: &Pool) -> Option<&Interface> {
+        self.report
+            .interface_for(address, &pool.interfaces)
+            .filter(|_| pool.announces_by(Announcement::Layer2))
+    }
+
+    /// Returns the owner of an address, and then a conflicting user.
+    pub(crate) fn holders(&self, address: IpAddr) -> &[Holder] {
+        self.report.holders.get(&address).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns true if the address may belong to another host, so that weft must not intercept it.
+    pub(crate) fn is_unclaimed(&self, address: IpAddr, pool: &Pool) -> bool {
+        self.interface(address, pool).is_some() && !self.claimed.contains(&address)
+    }
+}

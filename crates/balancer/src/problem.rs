@@ -1,0 +1,86 @@
+//! Problems that become health conditions, and Events on the objects that they concern.
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use weft_host::text::sanitize;
+use weft_proto::api::{Condition, Health, Reason};
+
+use crate::objects::Metadata;
+use crate::resources::API_VERSION;
+
+/// Identifies an API object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Subject {
+    pub kind: &'static str,
+    /// The object's [`Metadata::key`].
+    pub key: String,
+    uid: String,
+}
+
+impl Subject {
+    pub(crate) fn new(kind: &'static str, metadata: &Metadata) -> Self {
+        Self { kind, key: metadata.key(), uid: metadata.uid.clone() }
+    }
+
+    pub(crate) fn reference(&self) -> ObjectReference {
+        let (namespace, name) = self.key.split_once('/').unzip();
+        ObjectReference {
+            api_version: Some(if self.kind == "Service" { "v1" } else { API_VERSION }.to_owned()),
+            kind: Some(self.kind.to_owned()),
+            namespace: namespace.map(str::to_owned),
+            name: Some(name.unwrap_or(&self.key).to_owned()),
+            uid: Some(self.uid.clone()),
+            ..ObjectReference::default()
+        }
+    }
+
+    pub(crate) fn problem(&self, reason: Reason, why: &str) -> Problem {
+        Problem { subject: Some(self.clone()), ..Problem::new(reason, &format!("{self}: {why}")) }
+    }
+}
+
+impl std::fmt::Display for Subject {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", self.kind, self.key)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Problem {
+    pub subject: Option<Subject>,
+    pub condition: Condition,
+}
+
+impl Problem {
+    pub(crate) fn new(reason: Reason, message: &str) -> Self {
+        let hint = match reason {
+            Reason::LoadBalancerConfigInvalid => {
+                "correct the setting; its last valid version stays in effect"
+            }
+            Reason::LoadBalancerPending => {
+                "extend the pool or correct the Service; `agent status load-balancer` shows the pools"
+            }
+            Reason::VirtualIpConflict => {
+                "remove the address from that host, or use another address"
+            }
+            Reason::VirtualIpUnannounced => {
+                "use addresses in the nodes' subnet, or set `interfaces` or `nodeSelectors` in an AddressPool, or add a BGPRouter"
+            }
+            Reason::BgpSessionDown => {
+                "compare `kubectl get bgprouters -o yaml` with the router's configuration for this node"
+            }
+            Reason::EgressIpBlocked => {
+                "correct the EgressIP or its pool: `kubectl get egressips.weft.io,addresspools.weft.io -o yaml`"
+            }
+            Reason::LoadBalancerStale => {
+                "check the API server and the ClusterRole `weft`; existing addresses keep working"
+            }
+            _ => {
+                "see `agent explain LoadBalancerFailed` for the required capability and kernel modules"
+            }
+        };
+        Self {
+            subject: None,
+            condition: Condition::new(Health::Degraded, reason, sanitize(message), hint),
+        }
+    }
+}

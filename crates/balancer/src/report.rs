@@ -1,0 +1,91 @@
+//! Describes the addresses and pools for `agent status`, and finds the problems of addresses.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weft_bgp::{PeerConfig, Routes};
+use weft_layer2::{Holder, NodeKey};
+use weft_proto::api::Reason;
+use weft_proto::api::load_balancer::{PoolStatus, VirtualIpStatus};
+use weft_proto::names::format_mac;
+
+use crate::plan::Context;
+use crate::plan::addresses::{VirtualIp, VirtualIps};
+use crate::problem::Problem;
+
+pub(crate) fn describe_addresses(
+    context: Context<'_>,
+    all: &VirtualIps<'_>,
+    sessions: &[(PeerConfig, Routes)],
+) -> Vec<VirtualIpStatus> {
+    let names: BTreeMap<_, _> =
+        context.cluster.members.keys().map(|it| (NodeKey::of(it), it.as_str())).collect();
+    let name = |node| names.get(&node).copied().unwrap_or("an unknown node");
+    let describe_holder = |holder: &Holder| match *holder {
+        Holder::Node(node) => name(node).to_owned(),
+        Holder::SilentNode(mac) => format!("{} (agent down)", format_mac(mac)),
+        Holder::OtherSoftware(node) => format!("{} (not weft)", name(node)),
+        Holder::OtherHost(mac) => format!("{} (another host)", format_mac(mac)),
+    };
+    let describe = |(&address, ip): (&IpAddr, &VirtualIp<'_>)| VirtualIpStatus {
+        address,
+        pool: ip.pool_name.to_owned(),
+        used_by: ip.users().map(ToString::to_string).collect(),
+        interface: context.lan.interface(address, ip.pool).map(|it| it.name.clone()),
+        owner: context.lan.holders(address).first().map(describe_holder),
+        bgp: sessions.iter().any(|(_, routes)| routes.contains_key(&address.into())),
+        proxy_reason: ip.services.iter().find_map(|it| it.proxy_reason.clone()),
+    };
+    all.iter().map(describe).collect()
+}
+
+pub(crate) fn describe_pools(context: Context<'_>, all: &VirtualIps<'_>) -> Vec<PoolStatus> {
+    let pools = context.settings.pools.iter().map(|(name, pool)| PoolStatus {
+        name: name.clone(),
+        ranges: pool.addresses.iter().map(ToString::to_string).collect(),
+        size: pool.addresses.iter().fold(0, |sum: u32, it| sum.saturating_add(it.size())),
+        used: pool.addresses.iter().map(|it| all.range(it.first..=it.last).count()).sum(),
+    });
+    pools.collect()
+}
+
+pub(crate) fn address_problems(context: Context<'_>, all: &VirtualIps<'_>) -> Vec<Problem> {
+    let check = |(address, ip): (&IpAddr, &VirtualIp<'_>)| {
+        let (reason, why) = check_address(context, *address, ip)?;
+        Some(ip.users().next()?.problem(reason, &why))
+    };
+    all.iter().filter_map(check).collect()
+}
+
+fn check_address(
+    context: Context<'_>,
+    address: IpAddr,
+    ip: &VirtualIp<'_>,
+) -> Option<(Reason, String)> {
+    let (holders, me) = (context.lan.holders(address), &context.cluster.me);
+    if let Some(Holder::OtherHost(mac)) = holders.last() {
+        return Some((
+            Reason::VirtualIpConflict,
+            format!("the host with the MAC {} uses {address}", format_mac(*mac)),
+        ));
+    }
+    let is_announced_otherwise =
+        context.settings.uses_bgp(ip.pool) || ip.pool.announce.as_ref().is_some_and(Vec::is_empty);
+    let why = match context.lan.interface(address, ip.pool) {
+        Some(it) if it.addresses.iter().any(|it| it.addr() == address) => {
+            return Some((
+                Reason::VirtualIpConflict,
+                format!("{address} is assigned to {} of node {me}", it.name),
+            ));
+        }
+        Some(it) if !it.is_up => {
+            format!("node {me} cannot announce {address}, because {} is down", it.name)
+        }
+        Some(_) if holders.is_empty() => format!("no node announces {address}"),
+        None if ip.is_node_selected && !is_announced_otherwise => format!(
+            "node {me} has no interface on the LAN of {address}, and no BGPRouter gets the address"
+        ),
+        _ => return None,
+    };
+    Some((Reason::VirtualIpUnannounced, why))
+}

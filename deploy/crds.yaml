@@ -1,0 +1,267 @@
+# The load balancer's optional custom resources:   kubectl apply -f deploy/crds.yaml
+# See docs/load-balancer.md, docs/bgp.md and docs/egress-ip.md.
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: addresspools.weft.io
+  labels:
+    app.kubernetes.io/name: weft
+spec:
+  group: weft.io
+  scope: Cluster
+  names: {kind: AddressPool, plural: addresspools}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      additionalPrinterColumns:
+        - {name: Addresses, type: string, jsonPath: .spec.addresses}
+      schema:
+        openAPIV3Schema:
+          description: Addresses for Services of type LoadBalancer and for EgressIPs.
+          type: object
+          required: [spec]
+          properties:
+            spec:
+              type: object
+              required: [addresses]
+              properties:
+                addresses:
+                  description: Ranges (FIRST-LAST), CIDRs or single addresses.
+                  type: array
+                  items: {type: string}
+                  maxItems: 64
+                  minItems: 1
+                autoAssign:
+                  description: If false, a Service must request the pool or an address. Default true.
+                  type: boolean
+                avoidBuggyIPs:
+                  description: Assign addresses that end in .0 or .255 only on request. Default true.
+                  type: boolean
+                priority:
+                  description: Pools with lower numbers are used first, and pools without one last.
+                  type: integer
+                  minimum: 0
+                  maximum: 4294967295
+                namespaces:
+                  description: The namespaces that may use the pool, with those of namespaceSelectors.
+                  type: array
+                  items: {type: string}
+                namespaceSelectors:
+                  description: If this and namespaces are both empty, all namespaces may use the pool.
+                  type: array
+                  items: &selector
+                    type: object
+                    properties:
+                      matchLabels: {type: object, additionalProperties: {type: string}}
+                      matchExpressions:
+                        type: array
+                        items:
+                          type: object
+                          required: [key, operator]
+                          properties:
+                            key: {type: string}
+                            operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist]}
+                            values: {type: array, items: {type: string}}
+                serviceSelectors:
+                  description: The Services that may use the pool. Default all.
+                  type: array
+                  items: *selector
+                nodeSelectors:
+                  description: The nodes that may announce the addresses. Default all.
+                  type: array
+                  items: *selector
+                announce:
+                  description: How the addresses are announced. Default both.
+                  type: array
+                  items: {type: string, enum: [Layer2, BGP]}
+                interfaces:
+                  description: Each node uses one of these for layer 2. Default the one in the address's subnet.
+                  type: array
+                  items: {type: string}
+                routers:
+                  description: The BGPRouters that get the addresses. Default all.
+                  type: array
+                  items: {type: string}
+                communities:
+                  description: BGP communities, such as 65000:1, large:1:2:3 or no-export.
+                  type: array
+                  items: {type: string}
+                  maxItems: 64
+                localPreference:
+                  description: The BGP local preference, for iBGP.
+                  type: integer
+                  minimum: 0
+                  maximum: 4294967295
+                forwarding:
+                  description: Proxy leaves all connections to the service proxy. Default Direct.
+                  type: string
+                  enum: [Direct, Proxy]
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: bgprouters.weft.io
+  labels:
+    app.kubernetes.io/name: weft
+spec:
+  group: weft.io
+  scope: Cluster
+  names: {kind: BGPRouter, plural: bgprouters}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      additionalPrinterColumns:
+        - {name: Address, type: string, jsonPath: .spec.address}
+        - {name: ASN, type: integer, jsonPath: .spec.asn}
+      schema:
+        openAPIV3Schema:
+          description: A router to which the nodes announce addresses.
+          type: object
+          required: [spec]
+          properties:
+            spec:
+              type: object
+              required: [address, asn, localASN]
+              properties:
+                address:
+                  description: The router's IP address.
+                  type: string
+                port:
+                  description: The router's TCP port. Default 179.
+                  type: integer
+                  minimum: 1
+                  maximum: 65535
+                asn:
+                  description: The router's AS number.
+                  type: integer
+                  minimum: 1
+                  maximum: 4294967295
+                localASN:
+                  description: The nodes' AS number.
+                  type: integer
+                  minimum: 1
+                  maximum: 4294967295
+                sourceAddress:
+                  description: The node's address for the session. Default the kernel's choice.
+                  type: string
+                localRouterID:
+                  description: The node's BGP identifier. Default its IPv4 address, or a hash of its name.
+                  type: string
+                passwordKey:
+                  description: The key of the TCP MD5 password in the Secret weft-bgp.
+                  type: string
+                holdTimeSeconds:
+                  description: Default 9.
+                  type: integer
+                  minimum: 3
+                  maximum: 65535
+                gracefulRestartSeconds:
+                  description: How long the router keeps the routes while an agent restarts. Default 60.
+                  type: integer
+                  minimum: 0
+                  maximum: 4095
+                bfd:
+                  description: Turns on BFD. The defaults are 200 ms and 3.
+                  type: object
+                  properties:
+                    intervalMilliseconds: {type: integer, minimum: 1, maximum: 60000}
+                    multiplier: {type: integer, minimum: 1, maximum: 255}
+                multihop:
+                  description: Allow an eBGP router that is not on the same link. Excludes BFD.
+                  type: boolean
+                announcePodCIDRs:
+                  description: Also announce each node's parts of the pod CIDR.
+                  type: boolean
+                nodeSelectors:
+                  description: The nodes that connect to the router. Default all.
+                  type: array
+                  items: &selector
+                    type: object
+                    properties:
+                      matchLabels: {type: object, additionalProperties: {type: string}}
+                      matchExpressions:
+                        type: array
+                        items:
+                          type: object
+                          required: [key, operator]
+                          properties:
+                            key: {type: string}
+                            operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist]}
+                            values: {type: array, items: {type: string}}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: egressips.weft.io
+  labels:
+    app.kubernetes.io/name: weft
+spec:
+  group: weft.io
+  scope: Cluster
+  names: {kind: EgressIP, plural: egressips}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      subresources: {status: {}}
+      additionalPrinterColumns:
+        - {name: Addresses, type: string, jsonPath: .spec.addresses}
+      schema:
+        openAPIV3Schema:
+          description: The source address for connections from the selected pods to the outside.
+          type: object
+          required: [spec]
+          properties:
+            spec:
+              type: object
+              required: [addresses, namespaceSelector]
+              properties:
+                addresses:
+                  description: An address of a pool, or one of each IP family.
+                  type: array
+                  items: {type: string}
+                  minItems: 1
+                  maxItems: 2
+                namespaceSelector:
+                  description: The namespaces of the pods. An empty selector matches all.
+                  type: object
+                  properties: &selector
+                    matchLabels: {type: object, additionalProperties: {type: string}}
+                    matchExpressions:
+                      type: array
+                      items:
+                        type: object
+                        required: [key, operator]
+                        properties:
+                          key: {type: string}
+                          operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist]}
+                          values: {type: array, items: {type: string}}
+                podSelector:
+                  description: The pods in those namespaces. Default all.
+                  type: object
+                  properties: *selector
+                destinationCIDRs:
+                  description: The destinations for which the address is used. Default all.
+                  type: array
+                  items: {type: string}
+                  maxItems: 64
+                excludedCIDRs:
+                  description: The destinations for which it is not used.
+                  type: array
+                  items: {type: string}
+                  maxItems: 64
+                maxNodes:
+                  description: How many nodes can run the pods. They divide the source ports. Default 16.
+                  type: integer
+                  minimum: 1
+                  maximum: 252
+            status:
+              type: object
+              properties:
+                portShares:
+                  description: The node that has each share of the source ports.
+                  type: array
+                  items: {type: string}

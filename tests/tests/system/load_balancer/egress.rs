@@ -1,0 +1,175 @@
+//! Egress IPs.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+
+use anyhow::ensure;
+use serde_json::{Value, json};
+use weft_lab::netns::Netns;
+use weft_proto::Family;
+use weft_proto::api::Reason;
+use weft_tests::apiserver::objects;
+use weft_tests::conditions::wait_condition;
+use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
+use weft_tests::services::held::HeldConnections;
+use weft_tests::{Pod, Result, WAIT_TIMEOUT, wait_until};
+
+use super::forwarding::{add_distant_host, transfer};
+use super::lab::{ALL_NODES, Lab, VIP, resource, wait_ping};
+use crate::service_proxy::lab::{DualIp, OUTSIDE_IP, PROBE_TIMEOUT, request, wait_error};
+
+const EGRESS_IP: DualIp = DualIp(["172.31.117.202", "fd00:99::202"]);
+
+fn put_pod(lab: &Lab, name: &str, node: usize, app: &str) -> Result {
+    lab.api()?
+        .put(&objects::pod("lab", name).node(&format!("n{node}")).label("app", app).build())
+        .map(drop)
+}
+
+pub(super) fn outside_servers() -> Result<[SocketAddr; 2]> {
+    Ok([
+        (OUTSIDE_IP.ip(Family::V4)?, ECHO_PORT).into(),
+        (OUTSIDE_IP.ip(Family::V6)?, ECHO_PORT).into(),
+    ])
+}
+
+/// Gives all pods of the lab an egress IP, and returns the server outside.
+pub(super) fn configure(lab: &Lab, ip: DualIp) -> Result<EchoServer> {
+    let server = EchoServer::start(&lab.outside(), "outside")?;
+    lab.api()?.put(&objects::namespace("lab", &[("team", "billing")]))?;
+    lab.pods
+        .iter()
+        .zip(1..)
+        .try_for_each(|(pod, node)| put_pod(lab, &pod.plan.name, node, "client"))?;
+    let spec = json!({"addresses": ip.0, "namespaceSelector": {"matchLabels": {"team": "billing"}}, "podSelector": {"matchLabels": {"app": "client"}}});
+    lab.api()?.put(&resource("EgressIP", "billing", &spec))?;
+    lab.pods.iter().try_for_each(|pod| wait_source(&pod.netns(), ip))?;
+    Ok(server)
+}
+
+fn wait_source(client: &Netns, expected: DualIp) -> Result {
+    for (to, transport) in
+        outside_servers()?.into_iter().flat_map(|to| [(to, Transport::Tcp), (to, Transport::Udp)])
+    {
+        wait_until(&format!("{transport:?} from {expected:?}"), WAIT_TIMEOUT, || {
+            let source =
+                client.run(|| Connection::open(transport, to, PROBE_TIMEOUT)?.request())??.client;
+            ensure!(source == expected.ip(Family::of(source))?, "the source is {source}");
+            Ok(true)
+        })?;
+    }
+    Ok(())
+}
+
+/// antrea#5117
+#[test]
+fn connections_survive_a_power_cut_of_the_owner() -> Result {
+    let mut lab = Lab::start(&[])?;
+    let _server = configure(&lab, EGRESS_IP)?;
+    lab.move_to(EGRESS_IP, 1)?;
+    let mut held = HeldConnections(Vec::new());
+    for index in [1, 2, 1, 2] {
+        held.0.extend(HeldConnections::open(&lab.pods[index].netns(), &outside_servers()?, 250)?.0);
+    }
+    let stall = held.survive(|| {
+        lab.power_off(1)?;
+        wait_source(&lab.pods[1].netns(), EGRESS_IP)
+    })?;
+    println!("1000 egress connections stalled for {stall:.2?}");
+    held.survive(|| lab.power_on(1).and_then(|()| lab.move_to(EGRESS_IP, 1))).map(drop)
+}
+
+#[test]
+fn no_first_packet_of_a_new_pod_leaves_with_another_address() -> Result {
+    let lab = Lab::start(&[])?;
+    let _server = configure(&lab, EGRESS_IP)?;
+    let rules = format!(
+        "udp dport 9 ip saddr {0} counter name right; udp dport 9 ip saddr != {0} counter name wrong",
+        EGRESS_IP.0[0]
+    );
+    lab.outside().exec(&["nft", &format!("table ip seen {{ counter right {{}}; counter wrong {{}}; chain input {{ type filter hook input priority 0; {rules}; }}; }}")])?;
+    for (round, node) in (0..20).zip(ALL_NODES.into_iter().cycle()) {
+        let plan = lab.node(node).sandbox()?;
+        let name = plan.name.clone();
+        // In every other round, the agent learns the pod's labels only after it has sent packets.
+        if round % 2 == 0 {
+            put_pod(&lab, &name, node, "client")?;
+        }
+        let pod = Pod::attach(lab.node(node).shim(), plan)?;
+        pod.netns().run(|| {
+            (0..500).try_for_each(|_| {
+                std::net::UdpSocket::bind("0.0.0.0:0")?
+                    .send_to(b"?", (OUTSIDE_IP.0[0], 9))
+                    .map(drop)
+            })
+        })??;
+        put_pod(&lab, &name, node, "client")?;
+        wait_source(&pod.netns(), EGRESS_IP)?;
+        pod.detach()?;
+    }
+    let count = |name| -> Result<Value> {
+        let listing: Value = serde_json::from_str(&lab.outside().exec(&[
+            "nft",
+            "-j",
+            "list counter ip seen",
+            name,
+        ])?)?;
+        Ok(listing["nftables"][1]["counter"]["packets"].clone())
+    };
+    let (right, wrong) = (count("right")?, count("wrong")?);
+    println!(
+        "of 10000 first packets, {right} left with the egress IP and {wrong} with another address"
+    );
+    ensure!(wrong == 0 && right != 0);
+    Ok(())
+}
+
+#[test]
+fn only_selected_pods_and_outside_destinations_use_the_address() -> Result {
+    const NODE_IP: DualIp = DualIp(["172.31.117.13", "fd00:99::13"]);
+    let lab = Lab::with_service()?;
+    let _server = configure(&lab, EGRESS_IP)?;
+    lab.move_to(EGRESS_IP, 1)?;
+    let (pod, (distant, distant_ip)) = (lab.pods[2].netns(), add_distant_host(&lab)?);
+    for address in distant_ip.0 {
+        wait_ping(&pod, address)?;
+        transfer(&pod, &distant, (address.parse()?, ECHO_PORT + 1))?;
+    }
+    // ovn-kubernetes#2580: replies to incoming connections are not affected.
+    lab.wait_servers(VIP, &ALL_NODES)?;
+    ensure!(
+        request(&pod, (lab.pods[0].address(), ECHO_PORT).into())?.client == lab.pods[2].address()
+    );
+    let _on_node = EchoServer::start(&lab.node(2).netns(), "n2")?;
+    ensure!(
+        request(&pod, (lab.node(2).plan.address, ECHO_PORT).into())?.client
+            == NODE_IP.ip(Family::V4)?
+    );
+
+    let set = |field: &str, value: Value| {
+        lab.api()?.edit("egressips", "", "billing", |it| it["spec"][field] = value)
+    };
+    let lan = json!(["172.31.117.0/24", "fd00:99::/64"]);
+    for (field, value, source) in [
+        ("destinationCIDRs", json!(["198.51.100.0/24"]), NODE_IP),
+        ("destinationCIDRs", lan.clone(), EGRESS_IP),
+        ("excludedCIDRs", lan, NODE_IP),
+        ("excludedCIDRs", json!([]), EGRESS_IP),
+        ("podSelector", json!({"matchLabels": {"app": "other"}}), NODE_IP),
+        ("podSelector", json!({}), EGRESS_IP),
+    ] {
+        set(field, value)?;
+        wait_source(&pod, source)?;
+    }
+    set("addresses", json!(["172.31.117.210"]))?;
+    wait_error(&pod, outside_servers()?[0], ErrorKind::TimedOut)?;
+    ensure!(
+        wait_condition(lab.node(3), &Reason::EgressIpBlocked)?.message.contains("is in no pool")
+    );
+    lab.api()?.put(&resource(
+        "AddressPool",
+        "other-team",
+        &json!({"addresses": ["172.31.117.210"], "namespaces": ["shop"]}),
+    ))?;
+    wait_source(&pod, NODE_IP)
+}

@@ -1,0 +1,135 @@
+//! Connections to a LoadBalancer IP while its owner fails, restarts or is drained.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::time::Instant;
+
+use anyhow::{Context, ensure};
+use weft_proto::Family;
+use weft_tests::services::echo::{ECHO_PORT, Transport};
+use weft_tests::services::held::HeldConnections;
+use weft_tests::services::load::Load;
+use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
+
+use super::lab::{ALL_NODES, Lab, VIP, both_families, nodes_except, wait_ping};
+use crate::service_proxy::lab::connect;
+
+#[test]
+fn connections_survive_a_power_cut_of_the_owner_and_its_return_without_the_api_server() -> Result {
+    let mut lab = Lab::with_service()?;
+    lab.move_to(VIP, 1)?;
+    let cache = lab.node(1).spec().state_dir().join("load-balancer.json");
+    wait_until("the cache file", WAIT_TIMEOUT, || {
+        Ok(std::fs::read_to_string(&cache)?.contains(VIP.0[1]))
+    })?;
+    let mut held = HeldConnections::open(&lab.outside(), &both_families(VIP)?, 1500)?;
+    let mut lost = Vec::from_iter(held.0.extract_if(.., |(reply, _)| reply.server == "a"));
+    lab.api()?.stop()?;
+    let count = held.0.len();
+    held.survive(|| {
+        let start = Instant::now();
+        lab.power_off(1)?;
+        lab.wait_owner(&[2, 3], VIP.ip(Family::V4)?)?;
+        let elected = start.elapsed();
+        lab.wait_servers(VIP, &[2, 3])?;
+        println!(
+            "{count} connections; new owner after {elected:.2?}, new connections after {:.2?}",
+            start.elapsed()
+        );
+        Ok(())
+    })?;
+    // No node has this connection any more, so the client must not be left waiting.
+    let (_, orphan) = lost.first_mut().context("no connection reached n1")?;
+    wait_until("a reset", 3 * WAIT_TIMEOUT, || {
+        Ok(orphan.request().is_err_and(|it| it.kind() == ErrorKind::ConnectionReset))
+    })?;
+    held.survive(|| {
+        lab.power_on(1)?;
+        // The other nodes are cordoned, so the addresses return.
+        both_families(VIP)?.iter().try_for_each(|to| lab.wait_owner(&[1], to.ip()).map(drop))
+    })?;
+    lab.wait_responders(VIP, |nodes| nodes == [1])
+}
+
+/// The new owner's hash leads to the wrong node for most of these connections.
+#[test]
+fn connections_survive_endpoint_changes_followed_by_planned_moves() -> Result {
+    let lab = Lab::with_service()?;
+    lab.move_to(VIP, 1)?;
+    lab.put_endpoints("c")?;
+    lab.wait_servers(VIP, &[3])?;
+    let mut held = HeldConnections::open(&lab.outside(), &both_families(VIP)?, 200)?;
+    let mut udp = connect(&lab.outside(), Transport::Udp, VIP.at(Family::V4)?)?;
+    udp.request()?;
+    lab.put_endpoints("abC")?;
+    lab.wait_servers(VIP, &[1, 2])?;
+    ensure!(udp.request()?.server == "c", "a UDP flow left its terminating endpoint");
+    for owner in [2, 3, 1] {
+        println!(
+            "a planned move stalled connections for {:.1?}",
+            held.survive(|| lab.move_to(VIP, owner))?
+        );
+    }
+    lab.put_endpoints("b")?;
+    lab.wait_servers(VIP, &[2])?;
+    wait_until("the UDP flow to move", WAIT_TIMEOUT, || Ok(udp.request()?.server == "b")).map(drop)
+}
+
+#[test]
+fn a_server_can_push_to_a_silent_client_after_a_failover() -> Result {
+    let mut lab = Lab::with_service()?;
+    lab.move_to(VIP, 1)?;
+    lab.put_endpoints("c")?;
+    lab.wait_servers(VIP, &[3])?;
+    let listener = lab.pods[2].netns().run(|| TcpListener::bind(("::", ECHO_PORT + 1)))??;
+    let mut client = lab.outside().run(|| TcpStream::connect((VIP.0[0], 81)))??;
+    let (mut server, _) = listener.accept()?;
+    lab.power_off(1)?;
+    client.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    server.set_write_timeout(Some(WAIT_TIMEOUT))?;
+    std::thread::spawn(move || server.write_all(&vec![7; 1 << 20]));
+    Ok(client.read_exact(&mut vec![0; 1 << 20])?)
+}
+
+#[test]
+fn agent_restarts_neither_move_an_address_nor_lose_a_packet() -> Result {
+    let mut lab = Lab::with_service()?;
+    let address = VIP.ip(Family::V4)?;
+    let owner = lab.wait_owner(&ALL_NODES, address)?;
+    let load = Load::start(&lab.outside(), &both_families(VIP)?, 40)?;
+    lab.cluster.node_mut(owner).kill9()?;
+    let other = nodes_except(owner)[0];
+    wait_until("the mesh to notice", WAIT_TIMEOUT, || {
+        Ok(lab.node(other).status()?.mesh.members.iter().any(|it| it.state == "dead"))
+    })?;
+    // This node has no neighbor entries for the addresses yet, and no rules for them.
+    let newcomer = lab.node(other).sandbox()?.netns;
+    lab.outside().ip(&format!(
+        "link add new type veth peer name eth0 netns {newcomer}\nlink set new master br0 up\n"
+    ))?;
+    let newcomer = weft_lab::netns::Netns::named(newcomer);
+    newcomer.ip("link set eth0 up\naddr add 172.31.117.99/24 dev eth0\naddr add fd00:99::99/64 dev eth0 nodad\n")?;
+    VIP.0.iter().try_for_each(|it| wait_ping(&newcomer, it))?;
+    lab.cluster.node_mut(owner).start()?;
+    for number in ALL_NODES {
+        ensure!(lab.wait_owner(&ALL_NODES, address)? == owner, "the address has moved");
+        lab.cluster.node_mut(number).terminate()?;
+        lab.cluster.node_mut(number).start()?;
+    }
+    ensure!(lab.wait_owner(&ALL_NODES, address)? == owner, "the address has moved");
+    load.stop().map(drop)
+}
+
+#[test]
+fn the_kernel_of_a_paused_agent_gives_up_its_addresses_when_a_partition_heals() -> Result {
+    let lab = Lab::with_service()?;
+    lab.move_to(VIP, 1)?;
+    lab.node(1).freeze()?;
+    lab.outside().ip("link set n1 nomaster\n")?;
+    lab.wait_responders(VIP, |nodes| nodes.len() == 2)?;
+    lab.outside().ip("link set n1 master br0\n")?;
+    lab.wait_responders(VIP, |nodes| matches!(nodes, [2 | 3]))?;
+    lab.node(1).thaw()?;
+    lab.wait_responders(VIP, |nodes| nodes == [1])?;
+    lab.wait_servers(VIP, &ALL_NODES)
+}

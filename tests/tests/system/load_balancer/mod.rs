@@ -1,0 +1,10 @@
+//! LoadBalancer IPs and egress IPs, with real agents, packets and routers in both families. The
+//! tests with real Kubernetes are in `e2e::load_balancer`.
+
+mod bgp;
+mod egress;
+mod failover;
+mod forwarding;
+pub(crate) mod lab;
+mod problems;
+mod scale;
