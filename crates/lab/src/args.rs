@@ -33,6 +33,9 @@ pub struct Args {
     /// Start with pods on this CNI plugin, then migrate them to weft while they exchange traffic.
     #[arg(long, value_name = "NETWORK", conflicts_with = "range")]
     pub takeover: Option<PreviousCni>,
+    /// Cut off the node that owns a LoadBalancer IP, and check that TCP connections survive.
+    #[arg(long, conflicts_with_all = ["down", "takeover"])]
+    pub failover: bool,
     /// Pod CIDR (IPALLOC_RANGE).
     #[arg(long, default_value = names::DEFAULT_RANGE, value_name = "CIDR")]
     pub range: String,

@@ -21,13 +21,16 @@ macro_rules! err {
 }
 
 pub mod agents;
+mod apiserver;
 mod args;
 mod children;
 pub mod cleanup;
 pub mod cni_cache;
 mod connections;
+mod echo;
 pub mod flannel;
 pub mod http;
+mod load_balancer;
 pub mod netns;
 pub mod pods;
 pub mod previous_cni;

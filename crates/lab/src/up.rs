@@ -1,9 +1,11 @@
 //! The lifecycle of a lab: setup, verification, supervision and teardown.
 
+mod failover;
 mod takeover;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -11,6 +13,7 @@ use anyhow::{Context, Result, bail};
 use weft_proto::cni::code;
 
 use super::agents::{Agent, AgentSpec};
+use super::apiserver::Store;
 use super::args::Args;
 use super::cleanup::LabEntry;
 use super::netns::{self, Netns};
@@ -20,7 +23,7 @@ use super::progress::{scaled_timeout, summarize_waiting};
 use super::report::{self, NodeRow, RttMatrix};
 use super::topology::{NodePlan, PodPlan, Topology};
 use super::weaver::Weaver;
-use super::{is_interrupted, probe, settings, terminal};
+use super::{is_interrupted, load_balancer, probe, settings, terminal};
 use crate::up::takeover::Traffic;
 use weft_config::ProcessEnv;
 use weft_host::files;
@@ -56,6 +59,8 @@ pub(super) struct Lab {
     traffic: Option<Traffic>,
     /// Mock daemons of the previous CNI plugin.
     weavers: Vec<Weaver>,
+    /// The objects of the stand-in API server, with `--failover`.
+    api: Option<Arc<Store>>,
     entry: Option<LabEntry>,
 }
 
@@ -70,6 +75,9 @@ impl Lab {
     pub(super) fn prepare(args: Args) -> Result<Self> {
         let (agent, shim) = args.binaries()?;
         let settings = settings::parse(&args.set)?;
+        if args.failover {
+            load_balancer::validate(&args, &settings)?;
+        }
         for name in settings::ignored_env_vars(&ProcessEnv, &settings) {
             out!(
                 "{name} is set in this shell but is not passed to the lab's agents: use --set \
@@ -81,7 +89,20 @@ impl Lab {
         let start = Instant::now();
         let (agents, pods) = (Vec::new(), Vec::new());
         let (traffic, weavers) = (None, Vec::new());
-        Ok(Self { args, plan, agent, shim, settings, start, agents, pods, traffic, weavers, entry })
+        Ok(Self {
+            args,
+            plan,
+            agent,
+            shim,
+            settings,
+            start,
+            agents,
+            pods,
+            traffic,
+            weavers,
+            api: None,
+            entry,
+        })
     }
 
     pub(super) fn print_progress(&self, text: &str) {
@@ -93,6 +114,9 @@ impl Lab {
         self.create_network()?;
         if let Some(network) = self.args.takeover {
             self.set_up_previous_cni(network)?;
+        }
+        if self.args.failover {
+            self.start_api_server()?;
         }
         self.start_agents()?;
         self.wait_ready()?;
@@ -260,7 +284,7 @@ impl Lab {
     }
 
     /// Prints the state of the lab. Returns true if every pod can reach every other pod and any
-    /// migration succeeded.
+    /// migration succeeded. With `--failover`, then runs the failover, whose failure is an error.
     pub(super) fn verify(&mut self) -> Result<bool> {
         let taken_over = match self.args.takeover.zip(self.traffic.take()) {
             Some((network, traffic)) => self.verify_takeover(network, traffic)?,
@@ -283,6 +307,8 @@ impl Lab {
                  {}",
                 self.log_tails()
             );
+        } else if let Some(api) = self.api.clone() {
+            self.verify_failover(&api)?;
         }
         Ok(taken_over && lost.is_empty())
     }

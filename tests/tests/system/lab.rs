@@ -177,3 +177,48 @@ fn bad_arguments_change_nothing() -> Result {
     }
     Ok(())
 }
+
+#[test]
+fn failover_keeps_connections_in_both_families() -> Result {
+    let ipv6 = ["--nodes", "2", "--base", "fd00:99::/64", "--range", "fd00:77::/48"];
+    for options in [&[][..], &ipv6] {
+        let lab = Lab::new("lb");
+        let output = lab.run(&[&["--failover", "--check"], options].concat())?;
+        ensure!(output.status.success(), "{}", output.status);
+        let text = String::from_utf8_lossy(&output.stdout);
+        let first_word = |part: &str| {
+            let line = text.lines().find(|line| line.contains(part));
+            let word = line.and_then(|line| line.split_once("] ")?.1.split(' ').next());
+            word.with_context(|| format!("no line contains `{part}`"))
+        };
+        ensure!(text.contains("stand-in"));
+        ensure!(first_word(" owns ")? != first_word("is the new owner")?);
+        let survived: usize = first_word("survived")?.parse()?;
+        let lost: usize = first_word("went down")?.parse()?;
+        ensure!(survived > 0 && lost > 0 && survived + lost == 300);
+        lab.assert_gone()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn failover_rejects_options_that_cannot_work() -> Result {
+    let lab = Lab::new("lbx");
+    for option in [
+        &["--nodes", "1"][..],
+        &["--pods", "0"],
+        &["--keep"],
+        &["--down"],
+        &["--takeover", "flannel"],
+        &["--base", "fd00:99::/64"],
+        &["--set", "LOAD_BALANCER=off"],
+    ] {
+        let output = lab.run(&[&["--failover", "--check"], option].concat())?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            !output.status.success() && error.contains("--failover") && error.contains(option[0])
+        );
+        lab.assert_gone()?;
+    }
+    Ok(())
+}
