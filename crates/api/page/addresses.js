@@ -10,7 +10,7 @@ const MAX_OWNER_ROWS = 100;
  * @param {number} used
  * @param {number} all
  */
-function usageMeter(used, all) {
+export function usageMeter(used, all) {
   const text = `${formatCount(used)} of ${formatCount(all)}`;
   const meter = h("meter", { value: `${used}`, max: `${all || 1}`, "aria-hidden": "true" });
   return h("span", { class: "number" }, meter, text);

@@ -2,6 +2,7 @@
 
 /** @import { FetchResult, Child, Flows, Network, NodeReport } from "./types.d.ts" */
 import { addressesView } from "./addresses.js";
+import { balancerView } from "./balancer.js";
 import { conditionsView, explanations } from "./conditions.js";
 import { byId, h, mutedText, renderResult, show } from "./dom.js";
 import { flowTable } from "./flows.js";
@@ -155,6 +156,8 @@ function content(network) {
       return matrixView(network, nodes);
     case "addresses":
       return addressesView(network, nodes);
+    case "load-balancer":
+      return balancerView(network, matches);
     case "conditions": {
       const reasons = new Set(nodes.flatMap((node) => node.reasons ?? []));
       const byReason = network.findings.filter((finding) => matches(finding.reason));
@@ -180,6 +183,7 @@ function render() {
   if (!network) return;
   setNodeNames(network.nodes.map((node) => node.name));
   renderSummary(network);
+  byId("balancer-tab").hidden = !network.load_balancer;
   byId("map-view").hidden = route().view !== "map";
   show(byId("view"), content(network));
 }
@@ -202,6 +206,7 @@ function navigate() {
   const searchesPods = view === "node" || view === "flows";
   searchField.value = view === "node" ? "" : argument;
   searchField.placeholder = searchesPods ? "Pod, Service or namespace" : "Node or condition";
+  if (view === "load-balancer") searchField.placeholder = "IP, Service or owner";
   searchField.ariaLabel = `Search: ${searchField.placeholder}`;
   // The focused element is about to be removed.
   if (document.activeElement?.closest("main")) byId("view").focus({ preventScroll: true });

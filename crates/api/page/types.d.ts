@@ -53,6 +53,31 @@ export interface Network {
     unowned: number;
     quarantined: number;
   };
+  load_balancer?: {
+    synced: boolean;
+    addresses: VirtualIp[];
+    omitted_addresses: number;
+    pools: { name: string; ranges: string[]; size: number; used: number }[];
+    bgp_sessions: BgpSession[];
+  };
+}
+
+export interface VirtualIp {
+  address: string;
+  pool: string;
+  used_by: string[];
+  owner: string | null;
+  bgp: boolean;
+  proxy_reason: string | null;
+}
+
+export interface BgpSession {
+  router: string;
+  address: string;
+  established: boolean;
+  bfd_up: boolean | null;
+  routes: number;
+  problem: string | null;
 }
 
 export interface PolicyDirection {

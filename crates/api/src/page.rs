@@ -4,13 +4,14 @@ const HTML: &str = include_str!("../page/index.html");
 const STYLE: &str = include_str!("../page/style.css");
 /// The JavaScript modules of the web UI. Each module must come after the modules that it imports.
 /// They share one scope, so their top-level names must be unique.
-const MODULES: [&str; 10] = [
+const MODULES: [&str; 11] = [
     include_str!("../page/names.js"),
     include_str!("../page/dom.js"),
     include_str!("../page/words.js"),
     include_str!("../page/map.js"),
     include_str!("../page/paths.js"),
     include_str!("../page/addresses.js"),
+    include_str!("../page/balancer.js"),
     include_str!("../page/conditions.js"),
     include_str!("../page/flows.js"),
     include_str!("../page/node.js"),

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::load_balancer::LoadBalancerStatus;
 use super::{Condition, Health, NodeSummary, PolicyDirection, Reason};
 
 /// All nodes and the paths between them, as collected by one node.
@@ -25,6 +26,33 @@ pub struct Network {
     pub findings: Vec<Finding>,
     /// Address usage of the pod CIDRs.
     pub addresses: AddressUse,
+    /// The load balancer as the collecting node sees it. Absent if it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load_balancer: Option<LoadBalancerOverview>,
+}
+
+/// The load balancer's status with a bounded list of addresses, because it is sent in every round.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadBalancerOverview {
+    /// The status. Unannounced addresses come first, then those that the service proxy forwards.
+    #[serde(flatten)]
+    pub status: LoadBalancerStatus,
+    /// Number of addresses that are not listed.
+    pub omitted_addresses: usize,
+}
+
+impl LoadBalancerOverview {
+    const MAX_ADDRESSES: usize = 1000;
+
+    /// Sorts and truncates the addresses of `status`.
+    pub fn new(mut status: LoadBalancerStatus) -> Self {
+        let omitted_addresses = status.addresses.len().saturating_sub(Self::MAX_ADDRESSES);
+        status
+            .addresses
+            .sort_by_key(|it| (it.owner.is_some() || it.bgp, it.proxy_reason.is_none()));
+        status.addresses.truncate(Self::MAX_ADDRESSES);
+        Self { status, omitted_addresses }
+    }
 }
 
 /// One node's health and address blocks in the cluster-wide [`Network`] overview.

@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_host::collections::CollectTree;
 use weft_ipam::Ledger;
 use weft_overlay::cluster_status::apply_kernel_checks;
-use weft_proto::api::network::{AddressUse, Finding, Network, NetworkNode, NodeReport};
+use weft_proto::api::network::{
+    AddressUse, Finding, LoadBalancerOverview, Network, NetworkNode, NodeReport,
+};
 use weft_proto::api::{ClusterStatus, NodeSummary, Status};
 use weft_proto::id::NodeId;
 
@@ -77,6 +79,7 @@ pub(super) fn build_overview(
             quarantined: status.ipam.quarantined,
         },
         nodes,
+        load_balancer: status.load_balancer.clone().map(LoadBalancerOverview::new),
         ..Network::default()
     }
 }

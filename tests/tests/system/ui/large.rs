@@ -83,21 +83,27 @@ fn serve_request(stream: &TcpStream, network: &str) -> Result {
     Ok((&mut &*stream).write_all(format!("{head}\r\n\r\n{body}").as_bytes())?)
 }
 
-/// Opens the web UI in a browser. Also returns the cluster, whose network namespace the browser and
-/// the fake server use.
-pub(super) fn open_synthetic_ui() -> Result<(Browser, Cluster)> {
+/// Serves the web UI with fixed data in the namespace of a cluster's only node. Returns its URL.
+pub(super) fn serve_network(network: &Network) -> Result<(String, Cluster)> {
     let cluster = Cluster::builder().nodes(1).stopped().start()?;
     let netns = cluster.node(1).netns();
     let listener = netns.run(|| TcpListener::bind("127.0.0.1:0"))??;
     let url = format!("http://{}/ui", listener.local_addr()?);
-    let network: Arc<str> = serde_json::to_string(&synthetic_network()?)?.into();
+    let network: Arc<str> = serde_json::to_string(network)?.into();
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(std::io::Result::ok) {
             let network = Arc::clone(&network);
             std::thread::spawn(move || serve_request(&stream, &network));
         }
     });
-    let mut page = Browser::start(&netns)?;
+    Ok((url, cluster))
+}
+
+/// Opens the web UI in a browser. Also returns the cluster, whose network namespace the browser and
+/// the fake server use.
+pub(super) fn open_synthetic_ui() -> Result<(Browser, Cluster)> {
+    let (url, cluster) = serve_network(&synthetic_network()?)?;
+    let mut page = Browser::start(&cluster.node(1).netns())?;
     page.open(&url)?;
     page.wait_text("#summary", &["5,000 nodes", "5 silent", "24 paths failing"])?;
     Ok((page, cluster))

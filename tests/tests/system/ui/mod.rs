@@ -5,6 +5,7 @@ mod costs;
 pub(crate) mod flows;
 mod large;
 mod live;
+mod load_balancer;
 mod long_names;
 mod pictures;
 
