@@ -96,9 +96,11 @@ groups:
       - alert: WeftDegraded
         # Suppressed while WeftPodsCutOff fires. PeerDead and AddressesLow degrade all nodes at
         # once, so each has a single cluster-wide alert instead.
+        # A BGP session that is down also has its own alert.
         expr: >-
           weft_health == 1
-          and on (instance) weft_condition{health="degraded", reason!~"PeerDead|AddressesLow"}
+          and on (instance) (weft_condition{health="degraded", reason!~"PeerDead|AddressesLow"}
+          unless (weft_condition{reason="BgpSessionDown"} and on (instance) weft_bgp_session_up == 0))
           unless on (instance) ALERTS{alertname="WeftPodsCutOff", alertstate="firing"}
         for: 15m
         labels:
@@ -136,6 +138,45 @@ groups:
           description: >-
             New pods cannot start once the addresses run out. Add a range with `agent grow RANGE`.
             This cannot be undone, so first check that kube-proxy's clusterCIDR contains the range.
+      - alert: WeftAddressPoolNearlyExhausted
+        # Pools of up to 8 addresses are usually reserved for specific Services and meant to be full.
+        expr: max by (pool) (weft_address_pool_used / (weft_address_pool_size > 8)) >= 0.9
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "weft: at least 90% of the address pool {{ $labels.pool }} is in use"
+          runbook_url: docs/conditions.md#loadbalancerpending
+          description: >-
+            New Services of type LoadBalancer stay pending once the addresses run out. Extend the
+            pool. `agent status load-balancer` shows what uses each address.
+      - alert: WeftBgpSessionDown
+        expr: weft_bgp_session_up == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "weft: the BGP session from {{ $labels.instance }} to {{ $labels.router }} is down"
+          runbook_url: docs/conditions.md#bgpsessiondown
+          description: >-
+            The node cannot announce routes to this router. Run `agent status load-balancer` on the
+            node to see why.
+      - alert: WeftVirtualIpsFlapping
+        # Counts events, not addresses, because one failover can move many addresses. A drop in pool
+        # usage is a deleted Service, not a move.
+        expr: >-
+          resets(weft_virtual_ips_owned[1h])
+          - sum without (pool) (resets(weft_address_pool_used[1h])) >= 5
+          and changes(weft_virtual_ip_acquisitions_total[1h]) >= 5
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "weft: virtual IPs keep moving to and from {{ $labels.instance }}"
+          runbook_url: docs/metrics.md#load-balancer
+          description: >-
+            Each move can stall connections. Unless nodes are being drained or rebooted, look for a
+            flapping link or packet loss on the nodes' LAN.
   # Aggregates for your own queries and alerts, and for long-term storage of few series:
   # docs/metrics.md.
   - name: weft.rules

@@ -387,7 +387,9 @@ fn alerts_use_only_existing_metrics() {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"_:".contains(c));
         words.filter(|word| word.starts_with("weft_")).map(str::to_owned).collect()
     };
-    let exported = names(&metrics::render(&sample::status(), &StatsSnapshot::default(), None));
+    let mut status = sample::status();
+    status.load_balancer = Some(weft_proto::api::load_balancer::LoadBalancerStatus::default());
+    let exported = names(&metrics::render(&status, &StatsSnapshot::default(), None));
     let used = names(include_str!("../../../deploy/alerts.yaml"));
     assert!(used.len() >= 3 && used.is_subset(&exported), "{used:?}");
 }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -11,11 +12,17 @@ use serde_json::{Value, json};
 use weft_lab::http;
 use weft_lab::netns::Netns;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_healthy};
+use weft_tests::services::service;
 use weft_tests::{Cluster, Result, manifest, wait_until};
 
 use crate::detours::drop_between;
+use crate::load_balancer::lab::{Lab, VIP, resource};
+use crate::service_proxy::lab::OUTSIDE_IP;
 
 const PROMETHEUS_ADDR: &str = "127.0.0.1:9090";
+/// The alerts that are tested in a cluster with a load balancer.
+const LOAD_BALANCER_ALERTS: [&str; 3] =
+    ["WeftAddressPoolNearlyExhausted", "WeftBgpSessionDown", "WeftVirtualIpsFlapping"];
 
 /// Divides a Prometheus duration such as `10m` by `divisor`.
 fn shorten_duration(duration: &str, divisor: u64) -> Result<String> {
@@ -136,14 +143,21 @@ fn instance(cluster: &Cluster, number: usize) -> String {
     format!("{}:6782", cluster.node(number).plan.address)
 }
 
-#[test]
-fn each_alert_fires_for_its_fault_and_each_panel_has_data() -> Result {
+/// Returns the rules, if `promtool` accepts them.
+fn load_checked_rules() -> Result<Value> {
+    static DOWNLOAD_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = DOWNLOAD_LOCK.lock();
     // This also downloads Prometheus, which is not possible from the underlay namespace.
     let mut check = Command::new(manifest::path("tests/prometheus"));
     let check = check.args(["promtool", "check", "rules", "--lint-fatal"]);
     let checked = check.arg(manifest::path("deploy/alerts.yaml")).output()?;
     ensure!(checked.status.success(), "{checked:?}");
-    let rules = manifest::documents("deploy/alerts.yaml")?.remove(0);
+    Ok(manifest::documents("deploy/alerts.yaml")?.remove(0))
+}
+
+#[test]
+fn each_alert_fires_for_its_fault_and_each_panel_has_data() -> Result {
+    let rules = load_checked_rules()?;
     let mut cluster = Cluster::builder().nodes(6).range("10.32.0.0/26").kubernetes().start()?;
     let prometheus = Prometheus::start(&cluster, &rules)?;
     wait_healthy(cluster.nodes())?;
@@ -163,7 +177,7 @@ fn each_alert_fires_for_its_fault_and_each_panel_has_data() -> Result {
         })?;
     }
     let instances: Vec<String> = (1..=6).map(|number| instance(&cluster, number)).collect();
-    let mut fired = BTreeSet::new();
+    let mut fired = BTreeSet::from(LOAD_BALANCER_ALERTS.map(str::to_owned));
     let mut fires = |alert: &str, node: Option<usize>, page: &str| {
         fired.insert(alert.to_owned());
         prometheus.wait_alert(alert, node.map(|number| &instances[number - 1]), page)
@@ -222,4 +236,50 @@ fn each_alert_fires_for_its_fault_and_each_panel_has_data() -> Result {
         prometheus.wait_sample(&format!("last_over_time({record}[5m])"))?;
     }
     Ok(())
+}
+
+#[test]
+fn each_load_balancer_alert_fires_for_its_fault() -> Result {
+    let rules = load_checked_rules()?;
+    let [pool_alert, bgp_alert, flapping_alert] = LOAD_BALANCER_ALERTS;
+    // The Service fills this tiny pool.
+    let lab = Lab::start(&[("LOAD_BALANCER_RANGE", &format!("{}/32,{}/128", VIP.0[0], VIP.0[1]))])?;
+    lab.create_service()?;
+    lab.wait_direct(VIP)?;
+    let prometheus = Prometheus::start(&lab.cluster, &rules)?;
+    let owner = instance(&lab.cluster, 1);
+    let move_away_and_back = || {
+        [(2, 0), (1, 2)].into_iter().try_for_each(|(node, owned)| {
+            lab.move_to(VIP, node)?;
+            prometheus
+                .wait_sample(&format!("weft_virtual_ips_owned{{instance='{owner}'}} == {owned}"))
+        })
+    };
+    (0..2).try_for_each(|_| move_away_and_back())?;
+    prometheus.wait_sample("weft_address_pool_used == weft_address_pool_size")?;
+    prometheus.wait_sample(&format!(
+        "absent(ALERTS{{alertname=~'{}'}})",
+        LOAD_BALANCER_ALERTS.join("|")
+    ))?;
+    (0..5).try_for_each(|_| move_away_and_back())?;
+    prometheus.wait_alert(flapping_alert, Some(&owner), "metrics.md#load-balancer")?;
+
+    let pool = json!({"addresses": ["172.31.117.210-172.31.117.219"]});
+    lab.api()?.put(&resource("AddressPool", "ten", &pool))?;
+    for number in 1..=9 {
+        let ip = format!("10.96.1.{number}");
+        let spec = json!({"type": "LoadBalancer", "clusterIP": ip, "clusterIPs": [ip], "ports": [{"port": 80}]});
+        lab.api()?.put(&service(&format!("filler{number}"), &spec))?;
+    }
+    prometheus.wait_alert(pool_alert, None, "conditions.md#loadbalancerpending")?;
+
+    let router = json!({"address": OUTSIDE_IP.0[0], "asn": 65000, "localASN": 65001});
+    lab.api()?.put(&resource("BGPRouter", "tor", &router))?;
+    prometheus.wait_alert(bgp_alert, Some(&owner), "conditions.md#bgpsessiondown")?;
+    prometheus.wait_sample("weft_bgp_routes{router='tor'} == 0")?;
+    // The condition has lasted for several evaluations without a second alert.
+    prometheus.wait_sample(
+        "count_over_time(weft_condition{reason='BgpSessionDown'}[1m]) > 3 \
+         unless on (instance) ALERTS{alertname='WeftDegraded'}",
+    )
 }
