@@ -196,10 +196,11 @@ impl Balancer {
             routes: it.announced,
             problem: it.problem,
         });
-        LoadBalancerStatus {
-            bgp_sessions: sessions.collect(),
-            ..lock(&self.outputs.status).clone()
-        }
+        let mut status = lock(&self.outputs.status).clone();
+        status.bgp_sessions = sessions.collect();
+        let is_announcing = status.bgp_sessions.iter().any(|it| it.established);
+        status.addresses.iter_mut().for_each(|it| it.bgp &= is_announcing);
+        status
     }
 
     /// Returns one health condition for each kind of problem.

@@ -33,7 +33,7 @@ pub struct VirtualIpStatus {
     pub interface: Option<String>,
     /// The name of the node that answers ARP or NDP, or a description of what else does.
     pub owner: Option<String>,
-    /// Whether this node offers the address to a BGP router.
+    /// Whether this node offers the address to a BGP router, and has an established session.
     pub bgp: bool,
     /// Why the service proxy forwards new connections, which then do not survive a failover.
     pub proxy_reason: Option<String>,
