@@ -7,6 +7,8 @@ use kube::api::{Patch, PatchParams};
 use kube::core::Request;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
+use weft_host::machine::spawn_in;
 use weft_host::text::join_first;
 use weft_kube::event_queue::QueuedEvent;
 use weft_kube::events::Emitter;
@@ -18,6 +20,7 @@ use crate::problem::Subject;
 use crate::resources::API_VERSION;
 
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_PENDING_EVENTS: usize = 4;
 const PATCH_SERVICE: ApiPermission = ApiPermission::cluster("patch", "services/status");
 const PATCH_EGRESS_IP: ApiPermission =
     ApiPermission::in_group("patch", "weft.io", "egressips/status");
@@ -57,7 +60,7 @@ fn describe(assignment: &Assignment) -> String {
 
 /// Sends each update, and repeats it for as long as it stays due.
 pub(crate) async fn run(kube: Kube, events: Emitter, mut writes: watch::Receiver<Writes>) {
-    let mut attempted = BTreeSet::new();
+    let (mut attempted, mut pending_events) = (BTreeSet::new(), JoinSet::new());
     loop {
         let next = writes
             .borrow_and_update()
@@ -79,8 +82,16 @@ pub(crate) async fn run(kube: Kube, events: Emitter, mut writes: watch::Receiver
                     note: describe(&assignment),
                 };
                 tracing::info!("{subject}: {}", event.note);
-                // The Service's condition says the same, so the Event may be lost to the rate limit.
-                let _ = events.emit(&subject.reference(), &event).await;
+                // Events wait for a rate limit, which must not delay the next Service. An Event may
+                // be skipped, because the Service's condition says the same.
+                while pending_events.try_join_next().is_some() {}
+                if pending_events.len() < MAX_PENDING_EVENTS {
+                    let (events, service) = (events.clone(), subject.reference());
+                    spawn_in(
+                        &mut pending_events,
+                        async move { events.emit(&service, &event).await },
+                    );
+                }
             }
             (Err(error @ KubeError::Other(..)), _) => {
                 tracing::warn!("cannot update {subject}: {error}");

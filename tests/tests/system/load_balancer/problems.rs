@@ -75,3 +75,20 @@ fn bad_pools_exhaustion_and_address_conflicts_are_reported() -> Result {
     wait_healthy(lab.cluster.nodes())?;
     load.stop().map(drop)
 }
+
+#[test]
+fn the_rate_limit_of_events_does_not_hold_up_allocation() -> Result {
+    let cluster = weft_tests::Cluster::builder()
+        .nodes(1)
+        .kubernetes()
+        .env("LOAD_BALANCER_RANGE", "172.31.117.128/25")
+        .start()?;
+    for number in 1..=60 {
+        let spec = json!({"type": "LoadBalancer", "clusterIP": format!("10.96.1.{number}")});
+        cluster.api()?.put(&service(&format!("s{number}"), &spec))?;
+    }
+    wait_until("60 addresses", CONDITION_TIMEOUT, || {
+        Ok(cluster.node(1).status()?.load_balancer.is_some_and(|it| it.addresses.len() == 60))
+    })
+    .map(drop)
+}
