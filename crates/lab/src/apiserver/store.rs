@@ -1,10 +1,11 @@
 //! The objects of the stand-in API server. Namespaces are ignored, and nothing is ever deleted.
 
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use weft_host::lock;
 
 /// A resource, such as `nodes`, and one version of an object.
 type Revision = (&'static str, Value);
@@ -17,13 +18,9 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    fn lock(&self) -> MutexGuard<'_, Vec<Revision>> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Creates or replaces an object, and returns it with its new resource version.
     pub(crate) fn put(&self, resource: &'static str, mut object: Value) -> Value {
-        let mut log = self.lock();
+        let mut log = lock(&self.log);
         object["metadata"]["resourceVersion"] = (log.len() + 1).to_string().into();
         log.push((resource, object.clone()));
         self.changed.notify_all();
@@ -31,11 +28,11 @@ impl Store {
     }
 
     pub(super) fn get(&self, resource: &str, name: &str) -> Option<Value> {
-        select(&self.lock(), resource, Some(name)).last().cloned()
+        select(&lock(&self.log), resource, Some(name)).last().cloned()
     }
 
     pub(super) fn list(&self, resource: &str, name: Option<&str>) -> Value {
-        let log = self.lock();
+        let log = lock(&self.log);
         let mut latest = BTreeMap::new();
         latest.extend(select(&log, resource, name).map(|it| (it["metadata"]["name"].as_str(), it)));
         let items = Vec::from_iter(latest.into_values());
@@ -51,7 +48,7 @@ impl Store {
         timeout: Duration,
     ) -> Vec<Value> {
         let waited =
-            self.changed.wait_timeout_while(self.lock(), timeout, |log| log.len() <= *version);
+            self.changed.wait_timeout_while(lock(&self.log), timeout, |log| log.len() <= *version);
         let (log, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let seen = std::mem::replace(version, log.len());
         select(log.get(seen..).unwrap_or_default(), resource, name).cloned().collect()
