@@ -33,6 +33,12 @@ fn count_by_server(
 fn short_connections_bypass_conntrack_with_correct_checksums() -> Result {
     const COUNT: usize = 200;
     let lab = start_lab("bc")?;
+    // Each node attaches the programs to its pods on its own schedule.
+    let remote = (lab.pod_ip('c', Family::V4)?, ECHO_PORT).into();
+    for node in lab.cluster.nodes() {
+        open_untracked_from(node, &lab.pod('a'), Transport::Tcp, remote)?;
+    }
+    let initial_counts = [conntrack_count(lab.node(1))?, conntrack_count(lab.node(2))?];
     // The pods compute and verify checksums, or else the node completes those of the offloading pod.
     for offload in ["on", "off"] {
         for name in ['a', 'b', 'c'] {
@@ -51,10 +57,10 @@ fn short_connections_bypass_conntrack_with_correct_checksums() -> Result {
         }
     }
     let total = 2 * KINDS.len() * 3 * COUNT;
-    for node in lab.cluster.nodes() {
-        let entries = conntrack_count(node)?;
-        println!("{entries} conntrack entries after {total} connections");
-        ensure!(entries < total / 4);
+    for (number, initial_count) in (1..).zip(initial_counts) {
+        let entries = conntrack_count(lab.node(number))?.saturating_sub(initial_count);
+        println!("{entries} new conntrack entries after {total} connections");
+        ensure!(entries < total / 16);
     }
     Ok(())
 }
