@@ -43,6 +43,7 @@ cp deploy/alerts.yaml "$out/weft-alerts.yaml"
     sed -i "/^#$/,/^# *sed /d; s|runbook_url: docs/|runbook_url: $SOURCE/blob/v$version/docs/|" \
         "$out/weft-alerts.yaml"
 
+cp deploy/crds.yaml "$out/weft-crds.yaml"
 cp deploy/dashboard.json "$out/weft-dashboard.json"
 cp deploy/kubectl-weft "$out/kubectl-weft"
 

@@ -139,6 +139,15 @@ env:
 }
 
 #[test]
+fn with_an_existing_key_the_load_balancer_can_read_only_the_bgp_passwords() -> Result {
+    let objects = render("existingSecret: mesh-key\nenv: { LOAD_BALANCER: 'on' }", "kube-system")?;
+    let rules = find_by_kind(&objects, "Role")?["rules"].as_array().into_iter().flatten();
+    let rules = Vec::from_iter(rules.filter(|it| it["resources"] == json!(["secrets"])));
+    ensure!(rules.len() == 1 && rules[0]["resourceNames"] == json!(["weft-bgp"]), "{rules:?}");
+    Ok(())
+}
+
+#[test]
 fn custom_image_namespace_key_and_paths_are_applied() -> Result {
     let values = "
 image: { repository: registry.example.com/weft, pullSecrets: [registry] }

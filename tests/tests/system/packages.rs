@@ -95,6 +95,7 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
         "weft-alerts.yaml",
         "weft-chart-0.tgz",
         "weft-cleanup.yaml",
+        "weft-crds.yaml",
         "weft-dashboard.json",
         "weft-image-0.tar",
         "weft.yaml",
@@ -258,7 +259,8 @@ if error: sys.exit(repr(error))
 fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     const NEXT_VERSION: &str = "9.8.7-rc.1";
     let scratch = TempDir::new();
-    for part in ["deploy", "docs", "examples", "README.md", "Cargo.toml", "LICENSE", "CHANGELOG.md"] {
+    for part in ["deploy", "docs", "examples", "README.md", "Cargo.toml", "LICENSE", "CHANGELOG.md"]
+    {
         output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
     }
     // Undo what `make push` may have done in this checkout.
@@ -281,7 +283,8 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     output(script().arg(NEXT_VERSION))?;
     ensure!(output(&mut script())?.trim() == NEXT_VERSION);
     let found = |text: &str| {
-        let files = ["deploy", "docs", "examples", "README.md", "Cargo.toml"].map(|part| scratch.join(part));
+        let files = ["deploy", "docs", "examples", "README.md", "Cargo.toml"]
+            .map(|part| scratch.join(part));
         let found = Command::new("grep").args(["-rF", text]).args(files).output()?.stdout;
         Ok::<_, anyhow::Error>(String::from_utf8_lossy(&found).lines().count())
     };

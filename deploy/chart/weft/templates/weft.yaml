@@ -8,9 +8,12 @@
 {{- if $object.metadata.namespace }}{{ $_ := set $object.metadata "namespace" $namespace }}{{ end -}}
 {{- range $object.subjects }}{{ $_ := set . "namespace" $namespace }}{{ end -}}
 {{- if and (eq $object.kind "Role") $.Values.existingSecret -}}
-{{- /* The key is mounted as a file, so the agent does not read or create Secrets. */ -}}
+{{- /* The key is mounted as a file, so the agent needs no Secret other than the BGP passwords. */ -}}
 {{- $rules := list -}}
 {{- range $object.rules }}{{ if not (has "secrets" .resources) }}{{ $rules = append $rules . }}{{ end }}{{ end -}}
+{{- if or ($.Values.env).LOAD_BALANCER ($.Values.env).LOAD_BALANCER_RANGE -}}
+{{- $rules = append $rules (fromYaml "{apiGroups: [''], resources: [secrets], resourceNames: [weft-bgp], verbs: [get]}") -}}
+{{- end -}}
 {{- $_ := set $object "rules" $rules -}}
 {{- end -}}
 {{- if eq $object.kind "DaemonSet" -}}
