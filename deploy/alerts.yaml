@@ -140,12 +140,12 @@ groups:
             This cannot be undone, so first check that kube-proxy's clusterCIDR contains the range.
       - alert: WeftAddressPoolNearlyExhausted
         # Pools of up to 8 addresses are usually reserved for specific Services and meant to be full.
-        expr: max by (pool) (weft_address_pool_used / (weft_address_pool_size > 8)) >= 0.9
+        expr: max by (pool, family) (weft_address_pool_used / (weft_address_pool_size > 8)) >= 0.9
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "weft: at least 90% of the address pool {{ $labels.pool }} is in use"
+          summary: "weft: at least 90% of the {{ $labels.family }} addresses of the pool {{ $labels.pool }} are in use"
           runbook_url: docs/conditions.md#loadbalancerpending
           description: >-
             New Services of type LoadBalancer stay pending once the addresses run out. Extend the
@@ -166,7 +166,7 @@ groups:
         # usage is a deleted Service, not a move.
         expr: >-
           resets(weft_virtual_ips_owned[1h])
-          - sum without (pool) (resets(weft_address_pool_used[1h])) >= 5
+          - sum without (pool, family) (resets(weft_address_pool_used[1h])) >= 5
           and changes(weft_virtual_ip_acquisitions_total[1h]) >= 5
         for: 1m
         labels:

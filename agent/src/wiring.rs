@@ -289,6 +289,10 @@ pub(crate) async fn wire(
         status: status.clone(),
         addresses: overlay.addresses,
         policy: pods.policy.clone(),
+        egress_ip: Box::new({
+            let balancer = balancer.clone();
+            move |veth, to| balancer.as_ref().map_or(Ok(None), |it| it.egress_ip(veth, to))
+        }),
         sessions: Sessions::default(),
     });
     weft_diagnose::serve(&diagnostics);

@@ -25,7 +25,7 @@ use crate::plan::addresses::{VirtualIps, collect_virtual_ips, layer2_requests};
 use crate::plan::egress::{Attachment, EgressPlan, plan_egress};
 use crate::plan::frontends::{ServiceAddress, plan_service};
 use crate::plan::lan::LanView;
-use crate::plan::routes::{Passwords, plan_sessions};
+use crate::plan::routes::{PASSWORD_SECRET, Passwords, plan_sessions};
 use crate::problem::{Problem, Subject};
 use crate::report::{address_problems, describe_addresses, describe_pools};
 use crate::settings::Settings;
@@ -44,7 +44,8 @@ pub(crate) enum Input {
     Api(Box<ApiUpdate>),
     Cluster(ClusterView),
     Attachments(Vec<Attachment>),
-    Passwords(Passwords),
+    /// The BGP passwords, or why they cannot be read.
+    Passwords(Result<Passwords, String>),
     /// A tick of the elections, with their state if it has changed.
     Tick(Option<Report>),
 }
@@ -55,7 +56,7 @@ impl From<ApiUpdate> for Input {
     }
 }
 
-/// The engine's results, for the other threads and tasks.
+/// The state that the engine shares with the other threads and tasks.
 pub(crate) struct Outputs {
     pub status: Mutex<LoadBalancerStatus>,
     pub problems: Mutex<Vec<Problem>>,
@@ -64,7 +65,10 @@ pub(crate) struct Outputs {
     pub writes: watch::Sender<Writes>,
     /// The keys of the BGP passwords that are needed.
     pub password_keys: watch::Sender<Vec<String>>,
+
     pub speaker: Speaker,
+    pub egress: Mutex<EgressPlan>,
+    pub port_shortage: Mutex<Option<Problem>>,
 }
 
 /// Everything that the plans are made from.
@@ -76,6 +80,8 @@ struct Inputs {
     lan: LanView,
     attachments: Vec<Attachment>,
     passwords: Passwords,
+    /// Why the last attempt to read `passwords` failed.
+    password_error: Option<String>,
 }
 
 impl Inputs {
@@ -92,17 +98,32 @@ impl Inputs {
                 self.lan.update(self.lan.report.clone(), &cluster);
                 (self.cluster, changes.settings) = (cluster, true);
             }
-            Input::Attachments(all) => (self.attachments, changes.other) = (all, true),
-            Input::Passwords(all) if all != self.passwords => {
-                (self.passwords, changes.other) = (all, true);
+            Input::Attachments(all) => {
+                self.attachments = all;
+                changes.other |= !self.settings.egress_ips.is_empty();
+            }
+            Input::Passwords(Ok(all)) => {
+                changes.other |= self.password_error.take().is_some() || all != self.passwords;
+                self.passwords = all;
+            }
+            Input::Passwords(Err(why)) => {
+                changes.other |= self.password_error.replace(why) != self.password_error;
             }
             Input::Tick(Some(report)) => {
                 changes.settings |= self.lan.update(report, &self.cluster);
                 changes.other = true;
             }
-            Input::Cluster(_) | Input::Passwords(_) | Input::Tick(None) => {}
+            Input::Cluster(_) | Input::Tick(None) => {}
         }
         self.store.changes.allocation |= was_complete != self.store.watches.is_complete();
+    }
+
+    /// Returns the BGP password with this key, or why it is unknown.
+    fn password(&self, key: &str) -> Result<String, String> {
+        self.passwords.get(key).cloned().ok_or_else(|| match &self.password_error {
+            Some(why) => format!("cannot read the Secret {PASSWORD_SECRET}: {why}"),
+            None => format!("the Secret {PASSWORD_SECRET} has no key `{key}`"),
+        })
     }
 
     fn snapshot(&mut self) -> Snapshot {
@@ -125,6 +146,8 @@ pub(crate) struct Engine {
     kernel_error: Option<NetlinkError>,
     services: BTreeMap<String, Vec<ServiceAddress>>,
     service_writes: Writes,
+    /// The names of the routers that have an established BGP session.
+    established_routers: Vec<String>,
     allocation_problems: Vec<Problem>,
     plan_problems: Vec<Problem>,
     /// When each object's problem with each reason was first seen.
@@ -155,6 +178,7 @@ impl Engine {
                 lan: LanView { report, ..lan },
                 attachments,
                 passwords,
+                password_error: None,
             },
             outputs,
             cache,
@@ -163,6 +187,7 @@ impl Engine {
             kernel_error: None,
             services: BTreeMap::new(),
             service_writes: Writes::new(),
+            established_routers: Vec::new(),
             allocation_problems: Vec::new(),
             plan_problems: Vec::new(),
             problem_starts: BTreeMap::new(),
@@ -267,7 +292,8 @@ impl Engine {
     fn apply_plans(&mut self) {
         let (context, mut problems) = (self.inputs.context(), Vec::new());
         let virtual_ips = collect_virtual_ips(context, self.services.values().flatten());
-        let egress = plan_egress(context, &virtual_ips, &self.inputs.attachments, &mut problems);
+        let mut egress =
+            plan_egress(context, &virtual_ips, &self.inputs.attachments, &mut problems);
         let results =
             self.tables.each_mut().map(|table| write_table(table, context, &virtual_ips, &egress));
         // A single error is usually a concurrent change, which the next attempt repairs.
@@ -278,11 +304,20 @@ impl Engine {
         // Announce only after the rules are in place.
         *lock(&self.outputs.elections) =
             Some(Arc::new(layer2_requests(context, &virtual_ips, has_rules)));
-        let sessions = plan_sessions(context, &virtual_ips, &self.inputs.passwords, &mut problems);
+        let sessions = plan_sessions(
+            context,
+            &virtual_ips,
+            &|key| self.inputs.password(key),
+            has_rules,
+            &mut problems,
+        );
+        let established =
+            sessions.iter().filter(|(it, _)| self.established_routers.contains(&it.name));
+        let announced = Vec::from_iter(established.map(|(_, routes)| routes));
         let is_complete = self.inputs.store.watches.is_complete();
         *lock(&self.outputs.status) = LoadBalancerStatus {
             synced: is_complete && self.kernel_error.is_none(),
-            addresses: describe_addresses(context, &virtual_ips, &sessions),
+            addresses: describe_addresses(context, &virtual_ips, &announced),
             pools: describe_pools(context, &virtual_ips),
             acquisitions: context.lan.report.acquisitions,
             bgp_sessions: Vec::new(),
@@ -290,7 +325,7 @@ impl Engine {
         self.outputs.speaker.configure(sessions);
 
         let mut writes = self.service_writes.clone();
-        for (metadata, nodes) in egress.share_updates.into_iter().filter(|_| is_complete) {
+        for (metadata, nodes) in egress.share_updates.drain(..).filter(|_| is_complete) {
             let subject = Subject::new("EgressIP", &metadata);
             problems.push(subject.problem(
                 Reason::EgressIpBlocked,
@@ -299,6 +334,7 @@ impl Engine {
             writes.insert((subject, metadata.resource_version), NewStatus::PortShares(nodes));
         }
         send_if_changed(&self.outputs.writes, writes);
+        *lock(&self.outputs.egress) = egress;
         self.plan_problems = [problems, address_problems(context, &virtual_ips)].concat();
         let claimed =
             context.lan.claimed.iter().copied().filter(|it| virtual_ips.contains_key(it)).collect();
@@ -306,7 +342,11 @@ impl Engine {
     }
 
     fn maintain(&mut self) {
-        self.inputs.store.changes.other |= self.kernel_error.is_some();
+        let sessions = self.outputs.speaker.status().into_iter();
+        let established = Vec::from_iter(sessions.filter(|it| it.is_established).map(|it| it.name));
+        self.inputs.store.changes.other |=
+            self.kernel_error.is_some() || established != self.established_routers;
+        self.established_routers = established;
         let cleanup = self.tables.iter_mut().try_for_each(TableWriter::delete_stale_flows);
         if self.cache.is_write_due() {
             self.cache.begin_write(self.inputs.snapshot());
@@ -332,6 +372,7 @@ impl Engine {
         let Inputs { store, settings, lan, .. } = &self.inputs;
         let mut all =
             [&settings.problems[..], &self.allocation_problems, &self.plan_problems].concat();
+        all.extend(lock(&self.outputs.port_shortage).clone());
         let rejected = self
             .kernel_error
             .as_ref()

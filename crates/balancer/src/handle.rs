@@ -1,6 +1,7 @@
 //! Starts and stops the parts of the load balancer, and is the agent's handle to them.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -28,7 +29,6 @@ use weft_proto::api::Condition;
 use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus};
 
 use crate::api::{watches, writer};
-use crate::cache;
 use crate::cluster::{ClusterObserver, ClusterView};
 use crate::engine::{Engine, Input, Outputs};
 use crate::failure_detector::{FailureDetector, PROBE_INTERVAL};
@@ -36,6 +36,7 @@ use crate::nft::TABLE;
 use crate::plan::egress::Attachment;
 use crate::plan::routes::PASSWORD_SECRET;
 use crate::problem::Subject;
+use crate::{cache, port_usage};
 
 /// Number of updates that may wait for the engine. One update can be a page of 500 objects.
 const INPUT_QUEUE_LEN: usize = 64;
@@ -93,6 +94,8 @@ impl Balancer {
             status: Mutex::default(),
             problems: Mutex::default(),
             elections: Mutex::default(),
+            egress: Mutex::default(),
+            port_shortage: Mutex::default(),
             writes: watch::Sender::default(),
             password_keys: watch::Sender::default(),
             speaker: Speaker::new(tokio::runtime::Handle::current()),
@@ -138,6 +141,7 @@ impl Balancer {
         tokio::select! {
             () = engine.closed() => {}
             () = follow_leases => {}
+            () = port_usage::monitor(&self.outputs) => {}
             () = follow_cluster(observer, &self.outputs, &engine) => {}
             () = follow_passwords(&kube, self.outputs.password_keys.subscribe(), &engine) => {}
             () = watches::run(api, &self.config.node_name, engine.clone()) => {}
@@ -196,11 +200,16 @@ impl Balancer {
             routes: it.announced,
             problem: it.problem,
         });
-        let mut status = lock(&self.outputs.status).clone();
-        status.bgp_sessions = sessions.collect();
-        let is_announcing = status.bgp_sessions.iter().any(|it| it.established);
-        status.addresses.iter_mut().for_each(|it| it.bgp &= is_announcing);
-        status
+        LoadBalancerStatus {
+            bgp_sessions: sessions.collect(),
+            ..lock(&self.outputs.status).clone()
+        }
+    }
+
+    /// Returns the egress IP of a new connection from the pod behind `veth` to an address outside the
+    /// pod CIDRs, or why the connection is dropped.
+    pub fn egress_ip(&self, veth: &str, to: IpAddr) -> Result<Option<IpAddr>, String> {
+        lock(&self.outputs.egress).source_for(veth, to)
     }
 
     /// Returns one health condition for each kind of problem.
@@ -265,15 +274,13 @@ async fn follow_passwords(
     engine: &Sender<Input>,
 ) {
     while keys.wait_for(|it| !it.is_empty()).await.is_ok() {
-        if let Ok(data) = kube.secret_data(PASSWORD_SECRET).await {
-            // `kubectl create secret --from-file` keeps the file's last line break.
-            let decode = |bytes: &[u8]| {
-                String::from_utf8_lossy(bytes).trim_end_matches(['\r', '\n']).to_owned()
-            };
-            let passwords =
-                data.into_iter().flatten().map(|(key, value)| (key, decode(&value.0))).collect();
-            let _ = engine.send(Input::Passwords(passwords)).await;
-        }
+        // `kubectl create secret --from-file` keeps the file's last line break.
+        let decode =
+            |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches(['\r', '\n']).to_owned();
+        let passwords = kube.secret_data(PASSWORD_SECRET).await.map(|data| {
+            data.into_iter().flatten().map(|(key, value)| (key, decode(&value.0))).collect()
+        });
+        let _ = engine.send(Input::Passwords(passwords.map_err(|it| it.to_string()))).await;
         let _ = tokio::time::timeout(PASSWORD_POLL_INTERVAL, keys.changed()).await;
     }
 }

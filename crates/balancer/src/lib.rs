@@ -20,6 +20,7 @@ pub mod metallb;
 mod nft;
 mod objects;
 mod plan;
+mod port_usage;
 mod problem;
 mod report;
 mod resources;

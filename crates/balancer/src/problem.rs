@@ -71,6 +71,9 @@ impl Problem {
             Reason::EgressIpBlocked => {
                 "correct the EgressIP or its pool: `kubectl get egressips.weft.io,addresspools.weft.io -o yaml`"
             }
+            Reason::EgressPortsLow => {
+                "spread the pods over more nodes or EgressIPs, or make them reuse connections"
+            }
             Reason::LoadBalancerStale => {
                 "check the API server and the ClusterRole `weft`; existing addresses keep working"
             }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_bgp::{PeerConfig, Routes};
+use weft_bgp::Routes;
 use weft_layer2::{Holder, NodeKey};
+use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_proto::api::load_balancer::{PoolStatus, VirtualIpStatus};
 use weft_proto::names::format_mac;
@@ -16,7 +17,7 @@ use crate::problem::Problem;
 pub(crate) fn describe_addresses(
     context: Context<'_>,
     all: &VirtualIps<'_>,
-    sessions: &[(PeerConfig, Routes)],
+    announced: &[&Routes],
 ) -> Vec<VirtualIpStatus> {
     let names: BTreeMap<_, _> =
         context.cluster.members.keys().map(|it| (NodeKey::of(it), it.as_str())).collect();
@@ -33,20 +34,27 @@ pub(crate) fn describe_addresses(
         used_by: ip.users().map(ToString::to_string).collect(),
         interface: context.lan.interface(address, ip.pool).map(|it| it.name.clone()),
         owner: context.lan.holders(address).first().map(describe_holder),
-        bgp: sessions.iter().any(|(_, routes)| routes.contains_key(&address.into())),
+        bgp: announced.iter().any(|routes| routes.contains_key(&address.into())),
         proxy_reason: ip.services.iter().find_map(|it| it.proxy_reason.clone()),
     };
     all.iter().map(describe).collect()
 }
 
 pub(crate) fn describe_pools(context: Context<'_>, all: &VirtualIps<'_>) -> Vec<PoolStatus> {
-    let pools = context.settings.pools.iter().map(|(name, pool)| PoolStatus {
-        name: name.clone(),
-        ranges: pool.addresses.iter().map(ToString::to_string).collect(),
-        size: pool.addresses.iter().fold(0, |sum: u32, it| sum.saturating_add(it.size())),
-        used: pool.addresses.iter().map(|it| all.range(it.first..=it.last).count()).sum(),
-    });
-    pools.collect()
+    let mut pools = Vec::new();
+    for (name, pool) in &context.settings.pools {
+        for family in Family::ALL {
+            let ranges = || pool.addresses.iter().filter(|it| Family::of(it.first) == family);
+            pools.extend(ranges().next().map(|_| PoolStatus {
+                name: name.clone(),
+                family: family.to_string(),
+                ranges: ranges().map(ToString::to_string).collect(),
+                size: ranges().fold(0, |sum: u32, it| sum.saturating_add(it.size())),
+                used: ranges().map(|it| all.range(it.first..=it.last).count()).sum(),
+            }));
+        }
+    }
+    pools
 }
 
 pub(crate) fn address_problems(context: Context<'_>, all: &VirtualIps<'_>) -> Vec<Problem> {

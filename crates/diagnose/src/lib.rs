@@ -82,6 +82,8 @@ pub struct Diagnostics {
     pub addresses: Arc<OverlayAddresses>,
     /// Explains the decisions of network policy.
     pub policy: Arc<NetworkPolicy>,
+    /// Predicts the egress IP of a connection.
+    pub egress_ip: trace::EgressIpLookup,
     /// The commands in progress.
     pub sessions: Sessions,
 }

@@ -30,7 +30,7 @@ pub(crate) fn summary_line(status: &LoadBalancerStatus, node: &str) -> String {
 }
 
 pub(crate) fn write_metrics(out: &mut MetricsWriter, status: &LoadBalancerStatus, node: &str) {
-    let (pools, sessions) = (|| status.pools.iter(), || status.bgp_sessions.iter());
+    let sessions = || status.bgp_sessions.iter();
     out.gauge(
         "weft_virtual_ips_owned",
         "Virtual IPs for which this node answers ARP or NDP.",
@@ -41,16 +41,16 @@ pub(crate) fn write_metrics(out: &mut MetricsWriter, status: &LoadBalancerStatus
         "Times that this node became the owner of a virtual IP.",
         status.acquisitions,
     );
-    out.labeled(
-        ("weft_address_pool_size", "gauge", "Addresses in a pool."),
-        "pool",
-        pools().map(|it| (&*it.name, it.size.into())),
-    );
-    out.labeled(
-        ("weft_address_pool_used", "gauge", "Addresses of a pool that are in use."),
-        "pool",
-        pools().map(|it| (&*it.name, it.used as f64)),
-    );
+    let mut pool_gauge = |name, help, value: fn(&PoolStatus) -> f64| {
+        out.header(name, "gauge", help);
+        for pool in &status.pools {
+            out.sample(name, &[("pool", &pool.name), ("family", &pool.family)], value(pool));
+        }
+    };
+    pool_gauge("weft_address_pool_size", "Addresses in a pool.", |it| it.size.into());
+    pool_gauge("weft_address_pool_used", "Addresses of a pool that are in use.", |it| {
+        it.used as f64
+    });
     out.labeled(
         ("weft_bgp_session_up", "gauge", "1 if the BGP session is established."),
         "router",

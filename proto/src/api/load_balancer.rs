@@ -33,18 +33,20 @@ pub struct VirtualIpStatus {
     pub interface: Option<String>,
     /// The name of the node that answers ARP or NDP, or a description of what else does.
     pub owner: Option<String>,
-    /// Whether this node offers the address to a BGP router, and has an established session.
+    /// Whether this node announces the address in an established BGP session.
     pub bgp: bool,
     /// Why the service proxy forwards new connections, which then do not survive a failover.
     pub proxy_reason: Option<String>,
 }
 
-/// A pool of addresses.
+/// The addresses of one IP family in a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolStatus {
     /// The name of the AddressPool, or `LOAD_BALANCER_RANGE`.
     pub name: String,
-    /// Its address ranges.
+    /// `IPv4` or `IPv6`.
+    pub family: String,
+    /// The address ranges.
     pub ranges: Vec<String>,
     /// Number of addresses, at most 2³² − 1.
     pub size: u32,

@@ -106,6 +106,7 @@ reasons! {
         DataPath [LoggedWhenFound],
         Detour [LoggedWhenFound],
         EgressIpBlocked,
+        EgressPortsLow,
         Exhausted [KeepsOut],
         ForeignLease,
         ForeignNexthop,

@@ -49,6 +49,8 @@ pub(crate) struct EgressPlan {
     pub remote_shares: Vec<(IpAddr, RangeInclusive<u8>, NodeKey)>,
     /// The new `status.portShares` of the EgressIPs in which this node takes or frees a share.
     pub share_updates: Vec<(Metadata, Vec<String>)>,
+    /// The destinations outside the pod CIDRs to which no egress IP applies.
+    exempt: Vec<IpNet>,
 }
 
 /// A valid EgressIP.
@@ -73,6 +75,8 @@ pub(crate) fn plan_egress(
     if policies.is_empty() {
         return plan;
     }
+    plan.exempt = context.cluster.node_addresses().into_iter().map(IpNet::from).collect();
+    plan.exempt.extend(&context.config.no_masquerade_cidrs);
     for attachment in attachments {
         let class = classify(context, &policies, attachment, problems);
         plan.classes.extend(class.map(|it| (attachment.veth.clone(), it)));
@@ -114,6 +118,39 @@ fn classify(
 }
 
 impl EgressPlan {
+    /// Returns the egress IP of a new connection from the pod behind `veth` to an address outside the
+    /// pod CIDRs, or why the connection is dropped.
+    pub(crate) fn source_for(&self, veth: &str, to: IpAddr) -> Result<Option<IpAddr>, String> {
+        let contains = |cidrs: &[IpNet]| cidrs.iter().any(|it| it.contains(&to));
+        let mut rules =
+            self.rules.iter().filter(|it| it.address.is_ipv6() == to.is_ipv6()).peekable();
+        if rules.peek().is_none() || contains(&self.exempt) {
+            return Ok(None);
+        }
+        let class = self
+            .classes
+            .get(veth)
+            .ok_or("the pod may need an egress IP, but this node does not know its labels yet")?;
+        let rule = rules.find(|it| {
+            it.class == *class
+                && !contains(&it.excluded)
+                && (it.destinations.is_empty() || contains(&it.destinations))
+        });
+        match rule {
+            Some(SourceNat { address, port_blocks: None, .. }) => Err(format!(
+                "the egress IP {address} is unusable; `agent status` on this node shows why"
+            )),
+            _ => Ok(rule.map(|it| it.address)),
+        }
+    }
+
+    /// Returns the number of ports in this node's share of each address that a local pod uses.
+    pub(crate) fn used_share_sizes(&self) -> BTreeMap<IpAddr, usize> {
+        let used =
+            self.rules.iter().filter(|rule| self.classes.values().any(|it| *it == rule.class));
+        used.filter_map(|it| Some((it.address, it.port_blocks.as_ref()?.len() * 256))).collect()
+    }
+
     /// Adds the rules of an EgressIP, and returns the reasons why it does not work.
     fn add_policy(
         &mut self,

@@ -20,10 +20,12 @@ pub(crate) const PASSWORD_SECRET: &str = "weft-bgp";
 /// The data of [`PASSWORD_SECRET`].
 pub(crate) type Passwords = BTreeMap<String, String>;
 
+/// Returns this node's sessions. `has_rules` is false if the kernel has rejected the forwarding rules.
 pub(crate) fn plan_sessions(
     context: Context<'_>,
     all: &VirtualIps<'_>,
-    passwords: &Passwords,
+    find_password: &dyn Fn(&str) -> Result<String, String>,
+    has_rules: bool,
     problems: &mut Vec<Problem>,
 ) -> Vec<(PeerConfig, Routes)> {
     let Context { cluster, settings, objects, .. } = context;
@@ -38,15 +40,17 @@ pub(crate) fn plan_sessions(
         .iter()
         .filter(|(_, it)| matches_any(&it.node_selectors, objects.node_labels()))
     {
-        let password = router.password_key.as_ref().and_then(|key| passwords.get(key)).cloned();
-        if let (Some(key), None) = (&router.password_key, &password) {
-            problems.push(Problem::new(
-                Reason::BgpSessionDown,
-                &format!("BGPRouter {name}: the Secret {PASSWORD_SECRET} has no key `{key}`"),
-            ));
-            continue;
-        }
-        let mut routes = virtual_ip_routes(context, all, name);
+        let password = match router.password_key.as_deref().map(find_password).transpose() {
+            Ok(password) => password,
+            Err(why) => {
+                problems.push(Problem::new(
+                    Reason::BgpSessionDown,
+                    &format!("BGPRouter {name}: {why}"),
+                ));
+                continue;
+            }
+        };
+        let mut routes = virtual_ip_routes(context, all, name, has_rules);
         if router.announce_pod_cidrs {
             routes.extend(cluster.blocks.iter().map(|it| (*it, Attributes::default())));
         }
@@ -59,9 +63,16 @@ pub(crate) fn plan_sessions(
     sessions
 }
 
-fn virtual_ip_routes(context: Context<'_>, all: &VirtualIps<'_>, router: &String) -> Routes {
+fn virtual_ip_routes(
+    context: Context<'_>,
+    all: &VirtualIps<'_>,
+    router: &String,
+    has_rules: bool,
+) -> Routes {
     let announced = all.iter().filter(|(address, it)| {
-        let can_serve = it.egress.is_some() || it.services.iter().any(|it| it.has_endpoints);
+        // Without the rules, the service proxy still serves Services, but replies to an egress IP are lost.
+        let can_serve =
+            it.egress.is_some() && has_rules || it.services.iter().any(|it| it.has_endpoints);
         can_serve
             && it.is_node_selected
             && it.pool.announces_to(router)

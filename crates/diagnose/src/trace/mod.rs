@@ -20,6 +20,10 @@ use crate::{Diagnostics, locate};
 pub use watch::MAX_WATCH_SECONDS;
 pub(crate) use watch::watch;
 
+/// Given a pod's veth and a destination outside the pod CIDRs, returns the connection's egress IP, or
+/// why the connection is dropped.
+pub type EgressIpLookup = Box<dyn Fn(&str, IpAddr) -> Result<Option<IpAddr>, String> + Send + Sync>;
+
 /// Describes the first packet of a connection.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Flow {
@@ -36,7 +40,7 @@ pub struct Flow {
 /// One processing step of the packet, or one measurement.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Step {
-    /// `device`, `policy`, `route`, `path`, `port`, `service` or `seen`.
+    /// `device`, `policy`, `route`, `path`, `port`, `service`, `egress` or `seen`.
     pub step: String,
     /// False if the step blocks the packet.
     pub passes: bool,
@@ -124,6 +128,13 @@ fn route_step(prefix: &str, to: IpAddr, lookup: &Result<RouteLookup, NetlinkErro
 
 fn device_step(link: &Link) -> Step {
     Step::new("device", link.is_up, link.to_string())
+}
+
+fn egress_ip_step(diagnostics: &Diagnostics, veth: &Link, to: IpAddr) -> Option<Step> {
+    Some(match (diagnostics.egress_ip)(&veth.name, to).transpose()? {
+        Ok(address) => Step::new("egress", true, format!("SNAT to the egress IP {address}")),
+        Err(why) => Step::new("egress", false, why),
+    })
 }
 
 /// Evaluates the policies that this node enforces for one direction, `egress` or `ingress`.
@@ -228,6 +239,9 @@ pub(crate) async fn trace_hop(diagnostics: &Diagnostics, flow: Flow) -> Result<H
         let next =
             lookup.next_hop.and_then(has).map(|(node, _)| *node).or(owner).filter(|_| in_pod_cidr);
         (hop.next, hop.leaves_overlay) = (next.map(|node| view.name_of(node)), !in_pod_cidr);
+        if let Some(link) = kernel.from.as_ref().filter(|_| !in_pod_cidr) {
+            hop.steps.extend(egress_ip_step(diagnostics, link, flow.to));
+        }
         if in_pod_cidr && next.is_none() {
             let message = format!(
                 "the packet leaves through {} instead of going to another node: this route was \

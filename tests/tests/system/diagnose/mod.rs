@@ -45,11 +45,11 @@ fn start_confined(builder: Builder) -> Result<Cluster> {
 }
 
 /// The result of a CLI command.
-struct CommandOutput {
+pub(crate) struct CommandOutput {
     code: Option<i32>,
     stdout: Vec<u8>,
     /// Standard output and standard error.
-    text: String,
+    pub text: String,
     elapsed: Duration,
 }
 
@@ -73,7 +73,7 @@ fn agent_command(node: &Node, line: &str) -> Command {
 }
 
 /// Runs `agent LINE` on a node.
-fn run_agent(node: &Node, line: &str) -> Result<CommandOutput> {
+pub(crate) fn run_agent(node: &Node, line: &str) -> Result<CommandOutput> {
     let start = Instant::now();
     let output = node.netns().run(|| agent_command(node, line).output())??;
     let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();

@@ -9,16 +9,17 @@ use weft_lab::netns::Netns;
 use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_tests::apiserver::objects;
-use weft_tests::conditions::wait_condition;
+use weft_tests::conditions::{wait_condition, wait_healthy};
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
 use weft_tests::services::held::HeldConnections;
 use weft_tests::{Pod, Result, WAIT_TIMEOUT, wait_until};
 
 use super::forwarding::{add_distant_host, transfer};
 use super::lab::{ALL_NODES, Lab, VIP, resource, wait_ping};
+use crate::diagnose::{run_agent, wait_for_output};
 use crate::service_proxy::lab::{DualIp, OUTSIDE_IP, PROBE_TIMEOUT, request, wait_error};
 
-const EGRESS_IP: DualIp = DualIp(["172.31.117.202", "fd00:99::202"]);
+pub(super) const EGRESS_IP: DualIp = DualIp(["172.31.117.202", "fd00:99::202"]);
 
 fn put_pod(lab: &Lab, name: &str, node: usize, app: &str) -> Result {
     lab.api()?
@@ -149,6 +150,7 @@ fn only_selected_pods_and_outside_destinations_use_the_address() -> Result {
     let set = |field: &str, value: Value| {
         lab.api()?.edit("egressips", "", "billing", |it| it["spec"][field] = value)
     };
+    let trace = format!("trace {} {} {ECHO_PORT}", lab.pods[2].address(), OUTSIDE_IP.0[0]);
     let lan = json!(["172.31.117.0/24", "fd00:99::/64"]);
     for (field, value, source) in [
         ("destinationCIDRs", json!(["198.51.100.0/24"]), NODE_IP),
@@ -160,9 +162,15 @@ fn only_selected_pods_and_outside_destinations_use_the_address() -> Result {
     ] {
         set(field, value)?;
         wait_source(&pod, source)?;
+        let text = run_agent(lab.node(3), &trace)?.text;
+        ensure!(
+            text.contains("PASSES") && text.contains(EGRESS_IP.0[0]) == (source.0 == EGRESS_IP.0),
+            "{text}"
+        );
     }
     set("addresses", json!(["172.31.117.210"]))?;
     wait_error(&pod, outside_servers()?[0], ErrorKind::TimedOut)?;
+    wait_for_output(lab.node(3), &trace, 1, &["172.31.117.210 is unusable"])?;
     ensure!(
         wait_condition(lab.node(3), &Reason::EgressIpBlocked)?.message.contains("is in no pool")
     );
@@ -172,4 +180,23 @@ fn only_selected_pods_and_outside_destinations_use_the_address() -> Result {
         &json!({"addresses": ["172.31.117.210"], "namespaces": ["shop"]}),
     ))?;
     wait_source(&pod, NODE_IP)
+}
+
+#[test]
+fn a_shortage_of_source_ports_is_reported() -> Result {
+    let lab = Lab::start(&[])?;
+    let _server = configure(&lab, EGRESS_IP)?;
+    lab.pods[1].netns().run(|| {
+        (20_000..24_000).try_for_each(|port| {
+            std::net::UdpSocket::bind(("0.0.0.0", port))?
+                .send_to(b"?", (OUTSIDE_IP.0[0], 9))
+                .map(drop)
+        })
+    })??;
+    let message = wait_condition(lab.node(2), &Reason::EgressPortsLow)?.message;
+    ensure!(message.contains("172.31.117.1:9 ") && message.contains(EGRESS_IP.0[0]), "{message}");
+    // Other destinations have their own ports.
+    wait_source(&lab.pods[1].netns(), EGRESS_IP)?;
+    lab.api()?.delete("egressips", "", "billing")?;
+    wait_healthy(lab.cluster.nodes()).map(drop)
 }

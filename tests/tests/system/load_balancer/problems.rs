@@ -60,7 +60,7 @@ fn bad_pools_exhaustion_and_address_conflicts_are_reported() -> Result {
     }
     let metrics = lab.node(1).request("GET", "/metrics", b"")?.text();
     ensure!(
-        metrics.contains("weft_address_pool_used{pool=\"LOAD_BALANCER_RANGE\"} 5"),
+        metrics.contains("weft_address_pool_used{pool=\"LOAD_BALANCER_RANGE\",family=\"IPv4\"} 3"),
         "{metrics}"
     );
 
