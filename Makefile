@@ -130,7 +130,7 @@ test-quick:
 	@skip=$$(bash tests/unsupported) && \
 	    bash tests/run.sh 'cargo test $(QUICK) --test system' $(ARGS) $$skip
 
-test-encryption: IN_VM := encryption:: nat::with_encryption
+test-encryption: IN_VM := encryption:: nat::with_encryption addresses_move_with_encryption
 test-cards: IN_VM := fast_path::cards
 test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
@@ -144,10 +144,12 @@ test-kernels: IN_VM := _program:: debug_info:: loading:: \
     fast_path::tracking::an_idle_connection service_proxy::frontends::every_client \
     service_proxy::frontends::unserved service_proxy::frontends::source_ranges \
     service_proxy::endpoints::session_affinity_spans first_packet::faults::connections_work \
-    first_packet::tcp::one_port first_packet::tcp::conntrack_follows
+    first_packet::tcp::one_port first_packet::tcp::conntrack_follows \
+    load_balancer::modes::addresses_move_with_the_default load_balancer::forwarding::large_datagrams
 test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf nf_conntrack_netlink \
     nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq nft_nat nft_numgen \
-    nft_reject_inet nft_queue nfnetlink_queue
+    nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 nft_fwd_netdev nft_hash \
+    nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6
 test-kernels: TEST_BINARIES := programs system
 test-kernels: IGNORED :=
 test-kernels: SUITES := bullseye bookworm

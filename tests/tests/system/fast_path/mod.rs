@@ -85,7 +85,7 @@ fn dial_in(netns: &Netns, own: IpAddr, to: SocketAddr) -> Result<TcpStream> {
     dial_from(netns, (own, CLIENT_PORT).into(), to)
 }
 
-fn dial_from(netns: &Netns, own: SocketAddr, to: SocketAddr) -> Result<TcpStream> {
+pub(crate) fn dial_from(netns: &Netns, own: SocketAddr, to: SocketAddr) -> Result<TcpStream> {
     let SocketAddr::V4(own) = own else { bail!("no IPv4 address") };
     let SocketAddr::V4(to) = to else { bail!("no IPv4 address") };
     let socket: OwnedFd = netns

@@ -45,7 +45,7 @@ pub(crate) fn both_families(ip: DualIp) -> Result<[SocketAddr; 2]> {
 }
 
 /// Returns a TCP and a UDP port with this number, and a TCP port with the next one.
-fn ports(number: u16) -> Value {
+pub(super) fn ports(number: u16) -> Value {
     json!([("TCP", 0), ("UDP", 0), ("TCP", 1)].map(|(it, offset)| json!({"name": format!("{it}{offset}"), "protocol": it, "port": number + offset})))
 }
 

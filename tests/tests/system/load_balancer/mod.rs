@@ -1,10 +1,13 @@
 //! LoadBalancer IPs and egress IPs, with real agents, packets and routers in both families. The
 //! tests with real Kubernetes are in `e2e::load_balancer`.
 
+mod api_vip;
 mod bgp;
 mod egress;
 mod failover;
 mod forwarding;
 pub(crate) mod lab;
+mod modes;
 mod problems;
 mod scale;
+mod sharing;
