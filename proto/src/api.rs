@@ -16,6 +16,7 @@ pub mod policy;
 pub mod reason;
 pub mod services;
 pub mod takeover;
+pub mod workloads;
 pub use cluster::{ClusterStatus, NodeSummary};
 pub use policy::{
     PolicyDeniedPort, PolicyDirection, PolicyPod, PolicyProblem, PolicySource, PolicyStatus,
