@@ -10,9 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde_json::Value;
-use weft_policy::explain::{Endpoint, ExplainQuery};
-use weft_policy::objects::{LocalPod, PodRef};
-use weft_policy::state::{Chain, Delta, Element, Peers, PolicyState, Ports, Protocol, SetKind};
+use weft_policy::explain::{Endpoint, ExplainQuery, Preview};
+use weft_policy::objects::{LocalPod, Pod, PodRef};
+use weft_policy::state::{
+    Chain, Delta, Direction, Element, Peers, PolicyState, Ports, Protocol, SetKind,
+};
 use weft_policy::verdict::Flow;
 use weft_policy::world::{Change, Settings, World};
 use weft_proto::settings::UnknownPods;
@@ -370,7 +372,65 @@ fn run_history(seed: u64) -> usize {
         cells += cluster.check_cells(&objects, &plan, &mut rng);
         cluster.check_from_scratch(&objects);
     }
+    check_audit_mode(&objects, &plan);
     cells
+}
+
+/// With all namespaces in audit mode, a preview must give the verdicts of enforcement. The kernel may
+/// deny only what both enforcement and a cluster without NetworkPolicies deny.
+fn check_audit_mode(objects: &Objects, plan: &Plan) {
+    let build = |has_policies: bool, audited: Vec<String>| {
+        let mut world = World::new(settings());
+        world.apply_all(
+            objects
+                .all()
+                .filter(|it| has_policies || it["kind"] != "NetworkPolicy")
+                .map(put)
+                .collect(),
+        );
+        world.apply(Change::AllLocal(
+            plan.nodes.iter().flat_map(|it| leases(objects, &it.name, &BTreeSet::new())).collect(),
+        ));
+        world.apply(Change::AuditedNamespaces(audited));
+        world
+    };
+    let audited = build(true, objects.pods.iter().map(|it| key(it).1).collect());
+    let (enforced, without, mut preview) =
+        (build(true, Vec::new()), build(false, Vec::new()), Preview::of(&audited));
+    check_invariants(audited.state());
+    let pods = Vec::from_iter(live_pods(objects).into_iter().filter_map(|(pod, ips)| {
+        Some((serde_json::from_value::<Pod>(pod.clone()).unwrap(), *ips.last()?))
+    }));
+    let mut flows = PROTOCOLS
+        .into_iter()
+        .chain(["ICMP"])
+        .flat_map(|it| PORTS.map(|port| Flow { protocol: Protocol::parse(it), port }))
+        .cycle();
+    for (client, from) in &pods {
+        for ((server, to), flow) in pods.iter().filter(|(_, to)| to != from).zip(&mut flows) {
+            let [enforced, without, audited] = [&enforced, &without, &audited].map(|world| {
+                let verdict = world.state().verdict(*from, *to, flow);
+                [verdict.egress.allowed(), verdict.ingress.allowed()]
+            });
+            let predicted = [Direction::Egress, Direction::Ingress].map(|it| {
+                preview
+                    .find_denial(
+                        vec![client.clone(), server.clone()],
+                        [*from, *to],
+                        flow,
+                        it,
+                        false,
+                    )
+                    .is_none()
+            });
+            assert_eq!(predicted, enforced, "{from} to {to}, {flow:?}");
+            assert_eq!(
+                audited,
+                [0, 1].map(|it| enforced[it] || without[it]),
+                "{from} to {to}, {flow:?}"
+            );
+        }
+    }
 }
 
 #[test]

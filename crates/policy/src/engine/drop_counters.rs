@@ -217,6 +217,7 @@ fn summarize_explanation(explanation: &Explanation, direction: Direction) -> Str
         }
         Reason::Unknown { .. } => "the pod is not known yet".to_owned(),
         Reason::Itself
+        | Reason::Audited { .. }
         | Reason::OwnNode
         | Reason::NoPod
         | Reason::NotSelected

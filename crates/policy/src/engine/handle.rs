@@ -18,7 +18,7 @@ use super::{AdmitError, PolicyConfig, PolicyError};
 use crate::explain::{ExplainError, ExplainQuery, Explanation};
 use crate::nft::layout::Families;
 use crate::objects::LocalPod;
-use crate::world::Change;
+use crate::world::{Change, World};
 use weft_host::lock;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::thread;
@@ -222,8 +222,17 @@ impl EngineHandle {
         &self,
         query: ExplainQuery,
     ) -> Result<Result<Explanation, ExplainError>, PolicyError> {
+        self.with_world(move |world| world.explain(&query)).await
+    }
+
+    /// Calls `inspect` on the policy thread. It must be quick, because starting pods wait for it.
+    pub async fn with_world<T: Send + 'static>(
+        &self,
+        inspect: impl FnOnce(&World) -> T + Send + 'static,
+    ) -> Result<T, PolicyError> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        lock(&self.shared().inbox).commands.push(Command::Explain(Box::new(query), reply_tx));
+        let command = Command::Inspect(Box::new(move |world| drop(reply_tx.send(inspect(world)))));
+        lock(&self.shared().inbox).commands.push(command);
         self.shared().wake();
         reply_rx.await.map_err(|_| PolicyError::Stopped)
     }

@@ -14,10 +14,9 @@ use super::PolicyError;
 use super::lookup_queue::LookupQueue;
 use super::report::PolicyReport;
 use crate::connection::Connection;
-use crate::explain::{ExplainError, ExplainQuery, Explanation};
 use crate::nft::layout::Families;
 use crate::objects::{LocalPod, PodRef, Text};
-use crate::world::Change;
+use crate::world::{Change, World};
 
 /// Fetches a single pod from the API server.
 pub trait PodLookup: Send + Sync {
@@ -29,7 +28,8 @@ pub trait PodLookup: Send + Sync {
 
 /// A request to the policy thread.
 pub(super) enum Command {
-    Explain(Box<ExplainQuery>, oneshot::Sender<Result<Explanation, ExplainError>>),
+    /// Calls a function with the current cluster state.
+    Inspect(Box<dyn FnOnce(&World) + Send>),
     /// Replies with those of the given connections that policy denies.
     FilterDenied(Vec<Connection>, std::sync::mpsc::Sender<Vec<Connection>>),
     RecentDenials(oneshot::Sender<Vec<Flow>>),

@@ -8,6 +8,7 @@ use super::{ExplainError, Explanation, Reason, Side};
 use crate::objects::network::{Namespaces, Peer, Port};
 use crate::objects::{ClusterPolicy, NamedPort, Pod, PolicyRef, Tier};
 use crate::state::{Action, Direction, Protocol, Slot};
+use crate::verdict::Flow;
 use crate::world::compile::{self, SelectedPolicies};
 use crate::world::{Missing, World};
 use weft_proto::settings::UnknownPods;
@@ -22,7 +23,8 @@ pub(super) struct Connection<'a> {
     /// and an `ipBlock` that contains any of these addresses matches the node.
     source_node_addresses: Vec<IpAddr>,
     to: IpAddr,
-    protocol: Protocol,
+    /// `None` for a protocol that policies cannot specify.
+    protocol: Option<Protocol>,
     port: u16,
 }
 
@@ -44,21 +46,8 @@ impl World {
                 |all: &[IpAddr]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             return Err(ExplainError::FamilyMismatch(list(&sources), list(&destinations)));
         };
-        let node = self.known.node_addresses(from);
-        let exempt = match (from == to, one_node) {
-            (true, _) => Some(Reason::Itself),
-            (false, true) => Some(Reason::OwnNode),
-            (false, false) => None,
-        };
-        let connection = Connection {
-            world: self,
-            exempt,
-            from,
-            source_node_addresses: node,
-            to,
-            protocol,
-            port,
-        };
+        let connection =
+            self.connection([from, to], Flow { protocol: Some(protocol), port }, *one_node);
         let egress = connection.explain_direction(Direction::Egress);
         let ingress = connection.explain_direction(Direction::Ingress);
         let allowed = egress.allowed && ingress.allowed;
@@ -71,6 +60,21 @@ impl World {
         }
         let protocol = protocol.name().to_owned();
         Ok(Explanation { allowed, unknown: false, egress, ingress, protocol, port, notes })
+    }
+
+    pub(super) fn connection(
+        &self,
+        [from, to]: [IpAddr; 2],
+        Flow { protocol, port }: Flow,
+        pod_and_own_node: bool,
+    ) -> Connection<'_> {
+        let exempt = match (from == to, pod_and_own_node) {
+            (true, _) => Some(Reason::Itself),
+            (false, true) => Some(Reason::OwnNode),
+            (false, false) => None,
+        };
+        let source_node_addresses = self.known.node_addresses(from);
+        Connection { world: self, exempt, from, source_node_addresses, to, protocol, port }
     }
 
     /// Resolves a port number or name to a protocol and number.
@@ -146,7 +150,7 @@ impl World {
 }
 
 impl Connection<'_> {
-    fn explain_direction(&self, direction: Direction) -> Side {
+    pub(super) fn explain_direction(&self, direction: Direction) -> Side {
         let address = match direction {
             Direction::Egress => self.from,
             Direction::Ingress => self.to,
@@ -236,6 +240,13 @@ impl Connection<'_> {
                     nearest = Some((fit, policy, rule, field));
                 }
             }
+        }
+        if !selected.network.is_empty() && selected.is_audited {
+            self.evaluate_tier(Tier::Baseline, pod, selected, direction, side);
+            if side.allowed {
+                side.reason = Reason::Audited { policies: std::mem::take(&mut side.isolated_by) };
+            }
+            return;
         }
         if !selected.network.is_empty() {
             side.allowed = false;
@@ -382,13 +393,13 @@ impl Connection<'_> {
     fn port_matches(&self, port: &Port, destination_pod: Option<&Pod>) -> bool {
         match port {
             Port::Range(protocol, low, high) => {
-                *protocol == self.protocol && (*low..=*high).contains(&self.port)
+                Some(*protocol) == self.protocol && (*low..=*high).contains(&self.port)
             }
             Port::Named(protocol, name) => destination_pod.is_some_and(|pod| {
-                protocol.is_none_or(|protocol| protocol == self.protocol)
+                protocol.is_none_or(|protocol| Some(protocol) == self.protocol)
                     && pod.ports.iter().any(|declared| {
                         declared.name == *name
-                            && declared.protocol == self.protocol
+                            && Some(declared.protocol) == self.protocol
                             && declared.port == self.port
                     })
             }),

@@ -2,6 +2,7 @@
 
 mod evaluate;
 mod nearest;
+mod preview;
 mod query;
 
 use std::fmt;
@@ -10,6 +11,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 pub use nearest::NearestRule;
+pub use preview::Preview;
 pub use query::{Endpoint, ExplainQuery, ParseEndpointError, ParsePortError, PortSpec};
 
 use crate::objects::{PodRef, PolicyRef};
@@ -75,6 +77,11 @@ pub enum Reason {
         /// The rule that comes closest to matching, if the policies have any rules.
         #[serde(skip_serializing_if = "Option::is_none")]
         nearest: Option<NearestRule>,
+    },
+    /// No rule allows the connection, but the pod's namespace is in audit mode.
+    Audited {
+        /// The NetworkPolicies that select the pod.
+        policies: Vec<PolicyRef>,
     },
     /// The pod is not known yet.
     Unknown {
@@ -168,6 +175,10 @@ impl Reason {
             Self::NoRule { policies, .. } => {
                 format!("no rule of {} allows it", join_names(policies))
             }
+            Self::Audited { policies } => format!(
+                "no rule of {} allows it, but the namespace is in audit mode (POLICY_AUDIT)",
+                join_names(policies)
+            ),
             Self::Unknown { missing } => match missing {
                 Missing::Pod => format!("the labels of {pod} are not known yet"),
                 Missing::OtherUid => {

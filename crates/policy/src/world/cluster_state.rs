@@ -48,6 +48,7 @@ pub(crate) struct ClusterState {
     pub(crate) overlay: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// ClusterNetworkPolicies in evaluation order.
     pub(crate) cluster_policies: Vec<ClusterPolicy>,
+    pub(crate) audited_namespaces: Vec<String>,
     pub(crate) locals: BTreeMap<Text, LocalPod>,
     leases_of: HashMap<PodRef, BTreeSet<Text>>,
     /// Leases with a truncated pod name whose pod has not been found yet.
@@ -150,6 +151,12 @@ impl ClusterState {
                 let gone: Vec<Text> = old.filter(|name| !new.contains(name)).collect();
                 gone.iter().for_each(|name| self.set_cluster_policy(name, None, touched));
                 all.into_iter().for_each(|one| self.apply(Change::ClusterPolicy(one), touched));
+            }
+            Change::AuditedNamespaces(all) => {
+                self.audited_namespaces = all;
+                touched
+                    .subjects
+                    .extend(self.locals.values().flat_map(|it| it.addresses.iter().copied()));
             }
             Change::Local(lease) => self.set_local(lease.id.clone(), Some(lease), touched),
             Change::LocalGone(id) => self.set_local(id, None, touched),
@@ -479,7 +486,8 @@ impl ClusterState {
     pub(crate) fn could_apply(&self, namespace: &Text, slot: Slot) -> bool {
         let direction = slot.direction();
         let policies = self.namespaces.get(namespace).map(|state| state.policies.values());
-        let mut network = policies.into_iter().flatten().filter(|_| !slot.is_cluster_only());
+        let is_enforced = !slot.is_cluster_only() && !self.is_audited(namespace);
+        let mut network = policies.into_iter().flatten().filter(|_| is_enforced);
         network.any(|policy| compile::network_rules(policy, direction).is_some())
             || self
                 .cluster_policies
@@ -503,7 +511,12 @@ impl ClusterState {
             .collect();
         let cluster =
             self.cluster_policies.iter().filter(|policy| selects(policy, pod, namespace)).collect();
-        SelectedPolicies { network, cluster }
+
+        SelectedPolicies { network, cluster, is_audited: self.is_audited(&pod.key.namespace) }
+    }
+
+    fn is_audited(&self, namespace: &str) -> bool {
+        self.audited_namespaces.iter().any(|it| it == namespace)
     }
 }
 

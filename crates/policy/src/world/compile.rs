@@ -15,6 +15,8 @@ pub(crate) struct SelectedPolicies<'a> {
     pub(crate) network: Vec<&'a NetworkPolicy>,
     /// The ClusterNetworkPolicies of both tiers, sorted by [`evaluation_order`].
     pub(crate) cluster: Vec<&'a ClusterPolicy>,
+    /// In audit mode, the baseline tier decides about connections that no NetworkPolicy allows.
+    pub(crate) is_audited: bool,
 }
 
 impl<'a> SelectedPolicies<'a> {
@@ -23,7 +25,7 @@ impl<'a> SelectedPolicies<'a> {
     pub(crate) fn cluster_only(&self) -> SelectedPolicies<'a> {
         let mut cluster = self.cluster.clone();
         cluster.retain(|policy| policy.tier == Tier::Admin || self.network.is_empty());
-        SelectedPolicies { network: Vec::new(), cluster }
+        SelectedPolicies { network: Vec::new(), cluster, is_audited: self.is_audited }
     }
 }
 
@@ -82,7 +84,12 @@ pub(super) fn chain(
                 merger.add(rule.peers.as_deref(), rule.ports.as_deref());
             }
         }
-        (merger.finish(Action::Accept, &mut sets), Action::Deny)
+        let allowed = merger.finish(Action::Accept, &mut sets);
+        if selected.is_audited {
+            ([allowed, tier(Tier::Baseline, &mut sets)].concat(), Action::Accept)
+        } else {
+            (allowed, Action::Deny)
+        }
     };
     let (main, end) = if main.first().is_some_and(matches_all) {
         (Vec::new(), main[0].action)

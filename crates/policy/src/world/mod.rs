@@ -88,6 +88,8 @@ pub enum Change {
     LocalGone(Text),
     /// Replaces all leases of this node.
     AllLocal(Vec<LocalPod>),
+    /// Replaces the namespaces whose NetworkPolicies allow connections, but deny none.
+    AuditedNamespaces(Vec<String>),
 }
 
 /// The API object that is missing to determine which policies select a local pod.
@@ -144,6 +146,14 @@ impl World {
     pub fn is_known(&self, id: &str) -> bool {
         let Some(lease) = self.known.locals.get(id) else { return false };
         self.known.resolve_lease(lease).is_ok()
+    }
+
+    /// Returns the local pods whose labels are known, each with the ID of its IPAM lease.
+    pub fn local_pods(&self) -> impl Iterator<Item = (&Text, &Pod)> {
+        self.known
+            .locals
+            .iter()
+            .filter_map(|(id, lease)| Some((id, self.known.resolve_lease(lease).ok()?.0)))
     }
 
     /// Returns the pod that has this address, if known. Intended for log messages.
@@ -218,7 +228,7 @@ fn isolation(
     direction: Direction,
 ) -> PolicyDirection {
     let selected = known.selected(pod, namespace_labels, direction);
-    let isolated = !selected.network.is_empty();
+    let isolated = !selected.network.is_empty() && !selected.is_audited;
     let with_rules = |tier: Tier| {
         selected.cluster.iter().filter(move |policy| {
             policy.tier == tier && !compile::cluster_rules(policy, direction).is_empty()

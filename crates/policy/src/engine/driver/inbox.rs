@@ -55,9 +55,7 @@ impl Driver {
         }
         for command in commands {
             match command {
-                Command::Explain(query, reply) => {
-                    let _ = reply.send(self.inputs.world.explain(&query));
-                }
+                Command::Inspect(inspect) => inspect(&self.inputs.world),
                 Command::RecentDenials(reply) => {
                     let world = &self.inputs.world;
                     let _ =

@@ -1,0 +1,112 @@
+//! Evaluates policies that are not applied yet, for pods that may no longer exist.
+
+use std::net::IpAddr;
+
+use serde_json::Value;
+
+use crate::objects::network::Peer;
+use crate::objects::{ClusterPolicy, Namespace, NetworkPolicy, Pod};
+use crate::state::Direction;
+use crate::verdict::Flow;
+use crate::world::{Change, World};
+
+/// A copy of the cluster's policies, namespaces and nodes. It enforces audited policies too.
+#[derive(Debug)]
+pub struct Preview {
+    world: World,
+    audited_namespaces: Vec<String>,
+}
+
+impl Preview {
+    /// Copies everything but the pods.
+    pub fn of(source: &World) -> Self {
+        let (known, mut world) = (&source.known, World::new(source.settings));
+        let mut changes = vec![
+            Change::AllNodes(known.nodes.values().cloned().collect()),
+            Change::AllClusterPolicies(known.cluster_policies.clone()),
+            Change::Overlay(known.overlay.clone()),
+        ];
+        for (name, namespace) in &known.namespaces {
+            let labels = namespace.labels.clone();
+            changes.extend(
+                labels.map(|labels| Change::Namespace(Namespace { name: name.clone(), labels })),
+            );
+            changes.extend(namespace.policies.values().cloned().map(Change::Policy));
+        }
+        world.apply_all(changes);
+        Self { world, audited_namespaces: known.audited_namespaces.clone() }
+    }
+
+    /// Returns the namespaces that are in audit mode in the cluster.
+    pub fn audited_namespaces(&self) -> &[String] {
+        &self.audited_namespaces
+    }
+
+    /// Returns the names of the NetworkPolicies in a namespace.
+    pub fn policy_names(&self, namespace: &str) -> Vec<String> {
+        let namespace = self.world.known.namespaces.get(namespace);
+        namespace.iter().flat_map(|it| it.policies.keys()).map(ToString::to_string).collect()
+    }
+
+    /// Adds or replaces a policy. Returns why its verdicts are unreliable, if they are. Fails if weft
+    /// would not enforce it as written.
+    pub fn add_policy(&mut self, object: Value) -> Result<Option<String>, String> {
+        let field = |pointer| {
+            object.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
+        };
+        let [version, kind, namespace] = ["/apiVersion", "/kind", "/metadata/namespace"].map(field);
+        let (change, problems, caveat) = match (version.split('/').next(), kind.as_str()) {
+            (Some("networking.k8s.io"), "NetworkPolicy") => {
+                let policy: NetworkPolicy =
+                    serde_json::from_value(object).map_err(|it| it.to_string())?;
+                if self.world.known.namespace_labels(&namespace.into()).is_none() {
+                    return Err(format!(
+                        "NetworkPolicy {}: metadata.namespace must name an existing namespace",
+                        policy.id.name
+                    ));
+                }
+                (Change::Policy(policy.clone()), policy.problems, None)
+            }
+            (Some("policy.networking.k8s.io"), "ClusterNetworkPolicy") => {
+                let policy: ClusterPolicy =
+                    serde_json::from_value(object).map_err(|it| it.to_string())?;
+                let mut peers = policy.egress.iter().flat_map(|it| it.peers.iter().flatten());
+                let lacks_nodes = self.world.known.nodes.is_empty()
+                    && peers.any(|it| matches!(it, Peer::Nodes(_)));
+                let caveat = lacks_nodes.then(|| format!("{}: `nodes` peers cannot be checked, because the agent does not watch Nodes yet", policy.id));
+                (Change::ClusterPolicy(policy.clone()), policy.problems, caveat)
+            }
+            _ => {
+                return Err(format!(
+                    "weft does not enforce objects with apiVersion {version:?} and kind {kind:?}"
+                ));
+            }
+        };
+        if let Some(problem) = problems.first() {
+            return Err(problem.to_string());
+        }
+        self.world.apply(change);
+        Ok(caveat)
+    }
+
+    /// Returns why one direction denies a connection between two addresses, if it does. `pods` have
+    /// those addresses. Nothing is denied to or from a namespace that no longer exists.
+    pub fn find_denial(
+        &mut self,
+        pods: Vec<Pod>,
+        addresses: [IpAddr; 2],
+        flow: Flow,
+        direction: Direction,
+        pod_and_own_node: bool,
+    ) -> Option<String> {
+        if pods.iter().any(|it| self.world.known.namespace_labels(&it.key.namespace).is_none()) {
+            return None;
+        }
+        let removals = pods.iter().map(|it| Change::PodGone(it.key.clone())).collect();
+        self.world.apply_all(pods.into_iter().map(Change::Pod).collect());
+        let side =
+            self.world.connection(addresses, flow, pod_and_own_node).explain_direction(direction);
+        self.world.apply_all(removals);
+        (!side.allowed).then(|| side.reason.describe("", ""))
+    }
+}
