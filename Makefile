@@ -138,6 +138,7 @@ test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
 # emulation.
 test-kernels: IN_VM := _program:: debug_info:: loading:: \
     dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
+    flow_history::check_and_audit \
     policy::truth_table_of_both_families takeover_undo::an_undo_restores \
     fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
     fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
@@ -199,7 +200,7 @@ upgrade-fixture:
 	    --ignored --exact --nocapture upgrade_state::record
 
 pictures: TESTS := ui::pictures
-bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty
+bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty flow_history::costs
 bench-load-balancer: TESTS := load_balancer::scale
 pictures bench-ui bench-load-balancer:
 	@bash tests/setup.sh test
@@ -225,8 +226,8 @@ sim-mutants:
 e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),$(abspath $(KUBERNETES)))
 e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
-# The tests with kubeadm, Helm or kube-proxy's nftables mode need a current Kubernetes.
-e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::service_proxy --skip k3s)
+# The tests with kubeadm, Helm, CronJobs or kube-proxy's nftables mode need a current Kubernetes.
+e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::service_proxy --skip least_privilege --skip k3s)
 e2e:
 	@bash tests/kubernetes/check "$(KUBERNETES)" "$(PROXY)" "$(FAMILY)"
 	@bash tests/kubernetes/build

@@ -21,12 +21,14 @@ SECTIONS {
         *(.text.*weft_diagnose*)
         /* Off by default */
         *(.text.*weft_services*)
+        *(.text.*weft_workloads* .text.*weft_map*)
         *(.text.*weft_balancer* .text.*weft_bgp* .text.*weft_layer2*)
         *(.text.*netgauze* .text.*9wireguard* .text.*12first_packet* .text.*8takeover*)
         *(.text.*core..fmt..Debug*)
         /* Large generic functions in the crates above. Small ones are shared with other crates. */
         *libweft_balancer*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_services*.rlib:*(.text.*serde* .text.*4sort*)
+        *libweft_workloads*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_lab*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_cli*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_takeover*.rlib:*(.text.*serde* .text.*4sort*)

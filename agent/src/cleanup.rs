@@ -107,6 +107,9 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
     if weft_services::remove(config)? {
         report.removed.push("nftables table for Services".to_owned());
     }
+    if weft_diagnose::flows::history::remove(config)? {
+        report.removed.push("nftables tables of the flow history".to_owned());
+    }
     if weft_balancer::remove(config)? {
         report.removed.push("nftables tables of the load balancer".to_owned());
     }

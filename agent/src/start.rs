@@ -252,6 +252,7 @@ async fn serve(mut config: Config) -> Result<StopReason> {
     running.policy.flush_policy_cache();
     running.services.iter().for_each(|proxy| proxy.flush_cache());
     running.balancer.iter().for_each(|balancer| balancer.stop());
+    running.web_ui.save_history();
     shut_down(Some(&consensus), Some(&mesh)).await;
     match ended {
         Ok(end) => Ok(end),

@@ -75,6 +75,7 @@ pub(crate) struct Running {
     pub(crate) policy: Arc<NetworkPolicy>,
     pub(crate) services: Option<Arc<ServiceProxy>>,
     pub(crate) balancer: Option<Arc<Balancer>>,
+    pub(crate) web_ui: Arc<WebUi>,
     /// These tasks run forever.
     pub(crate) tasks: JoinSet<()>,
     pub(crate) restart_watcher: Arc<RestartWatcher>,
@@ -306,6 +307,7 @@ pub(crate) async fn wire(
         status: status.clone(),
         policy,
         probes: overlay.probes,
+        conditions: conditions.clone(),
     }));
     tasks.add(web_ui.clone().run());
 
@@ -338,7 +340,7 @@ pub(crate) async fn wire(
         migration: Arc::new(Coordinator(reporter)),
         diagnostics,
         services: services.clone().map(|proxy| proxy as Arc<dyn ServiceBackend>),
-        observer: Some(web_ui),
+        observer: Some(web_ui.clone()),
     };
     let servers = HttpServers {
         config: config.clone(),
@@ -350,5 +352,12 @@ pub(crate) async fn wire(
 
     let restart_watcher =
         Arc::new(RestartWatcher { config, started, consensus, kube, conditions, restart });
-    Ok(Running { policy: pods.policy, services, balancer, tasks: tasks.spawn(), restart_watcher })
+    Ok(Running {
+        policy: pods.policy,
+        services,
+        balancer,
+        web_ui,
+        tasks: tasks.spawn(),
+        restart_watcher,
+    })
 }

@@ -22,7 +22,7 @@ use weft_proto::api::{
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::settings::Takeover;
 
-use crate::messages::{Document, NodeReply, RelayRequest, Scope, Selection};
+use crate::messages::{Document, NodeReply, RelayRequest, Scope, Selection, WorkloadQuery};
 
 /// The error message of routes that need a fully started agent.
 pub(crate) const STILL_STARTING: &str =
@@ -242,6 +242,8 @@ pub trait Observer: Send + Sync {
     fn node(&self, name: String) -> BoxFuture<'_, Document>;
     /// Returns the flows of the nodes in `scope` that match the filters in `selection`.
     fn flows(&self, scope: Scope, selection: Selection) -> BoxFuture<'_, Document>;
+    /// Answers a request from the flow history.
+    fn workloads(&self, query: WorkloadQuery) -> BoxFuture<'_, Document>;
     /// Returns this node's flows for Prometheus, or `None` if `FLOW_METRICS` is 0 or they cannot be
     /// listed.
     fn flows_for_metrics(&self) -> BoxFuture<'_, Option<Flows>>;

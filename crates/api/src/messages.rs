@@ -6,6 +6,7 @@ use axum::body::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_cluster::leases::BackendError;
+use weft_proto::api::workloads::PolicyCheckRequest;
 
 /// Body of `POST /v1/diagnose`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -70,6 +71,17 @@ pub enum Scope {
     Node(String),
     /// All nodes.
     Cluster,
+}
+
+/// A request that is answered from the flow history of all nodes.
+#[derive(Debug, Clone)]
+pub enum WorkloadQuery {
+    /// The workload map.
+    Map(Vec<(String, String)>),
+    /// The suggested policies for this namespace.
+    Suggest(String),
+    /// The flows that policies would deny.
+    Check(PolicyCheckRequest),
 }
 
 /// A JSON document, shared by all clients that request it.

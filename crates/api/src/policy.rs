@@ -2,22 +2,25 @@
 
 use std::time::Duration;
 
-use axum::extract::{RawQuery, State};
-use axum::http::StatusCode;
-use axum::response::Response;
+use axum::extract::{RawQuery, Request, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use weft_cluster::leases::BackendError;
 use weft_policy::NO_POLICY;
 use weft_policy::explain::{Endpoint, ExplainQuery, Explanation, PortSpec};
 use weft_policy::state::Protocol;
 
+use crate::backend::STILL_STARTING;
+use crate::messages::WorkloadQuery;
 use crate::query::query_param;
-use crate::response::{json, v1_error, with_timeout};
-use crate::v1::{ApiState, bad_request, json_result};
+use crate::response::{HandlerResult, json, v1_error, with_timeout};
+use crate::v1::{ApiState, bad_request, json_result, read_json};
 
 /// Timeout for explaining a connection's policy verdict. It is generous, because the policy engine
 /// may be busy applying a large change.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `GET /v1/policy`.
 pub(crate) async fn status(State(api): ApiState) -> Response {
@@ -38,6 +41,19 @@ pub(crate) async fn explain(State(api): ApiState, RawQuery(raw): RawQuery) -> Re
         ),
         Err(why) => bad_request(why),
     }
+}
+
+/// `POST /v1/policy/check`.
+pub(crate) async fn check(State(api): ApiState, request: Request) -> HandlerResult {
+    let query = WorkloadQuery::Check(read_json(&api, request, api.limits.max_list_body).await?);
+    let result = match &api.backends.observer {
+        Some(observer) => with_timeout(CHECK_TIMEOUT, observer.workloads(query)).await,
+        None => Err(BackendError::NotReady(STILL_STARTING.to_owned())),
+    };
+    Ok(match result {
+        Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
+        Err(error) => v1_error(&error),
+    })
 }
 
 fn to_json(explanation: &Explanation) -> Value {

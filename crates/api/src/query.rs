@@ -4,12 +4,15 @@ use std::time::Duration;
 
 /// Returns all values of the field `name` in URL-encoded text.
 pub(crate) fn form_values(raw: &str, name: &str) -> Vec<String> {
-    raw.split('&')
-        .filter_map(|pair| {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (url_decode(key) == name).then(|| url_decode(value))
-        })
-        .collect()
+    form_fields(raw).filter(|(key, _)| key == name).map(|(_, value)| value).collect()
+}
+
+/// Returns the names and values of all fields in URL-encoded text.
+pub(crate) fn form_fields(raw: &str) -> impl Iterator<Item = (String, String)> {
+    raw.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (url_decode(key), url_decode(value))
+    })
 }
 
 /// Returns the first value of a query parameter.

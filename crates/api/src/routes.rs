@@ -51,6 +51,7 @@ pub(crate) fn all(api: Arc<Api>) -> Router {
         .route("/v1/config", get(v1::config))
         .route("/v1/policy", get(policy::status))
         .route("/v1/policy/explain", get(policy::explain))
+        .route("/v1/policy/check", post(policy::check))
         .route("/v1/peers/{name}", delete(v1::remove_peer))
         .route("/v1/services", get(services::list))
         .route("/v1/ranges", post(v1::grow))

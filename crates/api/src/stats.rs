@@ -73,6 +73,7 @@ pub(crate) fn route_label(path: &str) -> &'static str {
         "/v1/network",
         "/v1/node",
         "/v1/flows",
+        "/v1/map",
         "/v1/services",
         "/v1/explain",
         "/ui",

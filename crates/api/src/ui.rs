@@ -16,9 +16,9 @@ use weft_status::condition_docs::explanation;
 
 use crate::backend::{Observer, STILL_STARTING};
 use crate::guard::{check_host, has_token};
-use crate::messages::{Document, Scope, Selection};
+use crate::messages::{Document, Scope, Selection, WorkloadQuery};
 use crate::page;
-use crate::query::query_param;
+use crate::query::{form_fields, query_param};
 use crate::response::{error_for_path, ok, v1_error, with_timeout};
 use crate::state::Api;
 
@@ -28,7 +28,17 @@ const DEFAULT_FLOW_LIMIT: usize = 100;
 const MAX_NAME_LEN: usize = 320;
 
 /// All paths that the web UI needs. They are read-only.
-pub const PATHS: [&str; 5] = ["/ui", "/v1/network", "/v1/explain", "/v1/node", "/v1/flows"];
+pub const PATHS: [&str; 7] = [
+    "/ui",
+    "/v1/network",
+    "/v1/explain",
+    "/v1/node",
+    "/v1/flows",
+    "/v1/map",
+    "/v1/policy/suggestion",
+];
+/// The paths that reveal nothing about pods.
+const PUBLIC_PATHS: [&str; 3] = ["/ui", "/v1/network", "/v1/explain"];
 
 pub(crate) fn routes() -> Router<Arc<Api>> {
     PATHS.into_iter().fold(Router::new(), |router, path| router.route(path, get(handle)))
@@ -80,7 +90,7 @@ pub fn add_security_headers(response: &mut Response) {
 /// Checks access to a web UI route. Flows and the pods of other nodes are restricted to root, as
 /// they are in the kernel.
 fn authorize(api: &Api, exposure: StatusUi, request: &Request) -> Result<(), &'static str> {
-    let sensitive = ["/v1/node", "/v1/flows"].contains(&request.uri().path());
+    let sensitive = !PUBLIC_PATHS.contains(&request.uri().path());
     match (&api.auth, exposure) {
         (Some(local), _) if sensitive && !has_token(&local.token, request) => {
             Err("viewing pods and flows requires the local token: open the web UI with `agent \
@@ -105,6 +115,18 @@ async fn query_observer(observer: &dyn Observer, path: &str, raw: Option<&str>) 
         "/v1/node" => {
             let missing = || BackendError::BadRequest("name: expected a node name".to_owned());
             observer.node(name_param(raw, "name")?.ok_or_else(missing)?).await
+        }
+        "/v1/map" => {
+            let parameters = Vec::from_iter(form_fields(raw.unwrap_or_default()));
+            observer.workloads(WorkloadQuery::Map(parameters)).await
+        }
+        "/v1/policy/suggestion" => {
+            let missing = || BackendError::BadRequest("namespace: expected a name".to_owned());
+            observer
+                .workloads(WorkloadQuery::Suggest(
+                    name_param(raw, "namespace")?.ok_or_else(missing)?,
+                ))
+                .await
         }
         _ => {
             let (scope, selection) = parse_flows_query(raw)?;

@@ -119,7 +119,7 @@ pub(crate) enum Cmd {
     ImportMetallb,
     /// Serve the web UI for the whole cluster on localhost, and print its URL
     Ui(super::ui::UiArgs),
-    /// Find out why network policy allows or denies a connection
+    /// Explain, suggest and check network policies
     Policy {
         #[command(subcommand)]
         ask: PolicyCmd,
@@ -234,6 +234,28 @@ pub(crate) enum Cmd {
 /// Subcommands of `agent policy`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCmd {
+    /// Print NetworkPolicies that allow only the recorded flows of a namespace
+    ///
+    /// Example: `agent policy suggest shop > shop.yaml`. Needs FLOW_HISTORY=on.
+    Suggest {
+        /// The namespace whose pods the policies select
+        namespace: String,
+        /// Print policies even if the flows of some nodes are missing
+        #[arg(long)]
+        allow_incomplete: bool,
+    },
+    /// Show which recorded flows the policies in a file, or those in audit mode, would deny
+    ///
+    /// Example: `agent policy check -f shop.yaml`. Needs FLOW_HISTORY=on. Changes nothing.
+    ///
+    /// Exit code: 0 none is denied, 1 some are denied, 2 unknown.
+    Check {
+        /// A YAML or JSON file with policies, or - for standard input
+        #[arg(short, long, value_name = "FILE")]
+        filename: Option<std::path::PathBuf>,
+        #[command(flatten)]
+        output: OutputArg,
+    },
     /// Show which policy and rule allow or deny a connection, at its source and its destination
     ///
     /// Example: `agent policy explain shop/front shop/db 5432`

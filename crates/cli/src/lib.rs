@@ -8,6 +8,7 @@ mod explain;
 mod flows;
 mod load_balancer;
 mod out;
+mod policy;
 mod recover;
 mod remote;
 mod running_config;
@@ -147,6 +148,12 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Services(args) => into_exit_code(services::services(client, &args)),
         Cmd::Flows(args) => into_exit_code(flows::flows(client, &args)),
         Cmd::Ui(args) => into_exit_code(ui::ui(client, &args)),
+        Cmd::Policy { ask: PolicyCmd::Suggest { namespace, allow_incomplete } } => {
+            into_exit_code(policy::suggest(client, &namespace, allow_incomplete))
+        }
+        Cmd::Policy { ask: PolicyCmd::Check { filename, output } } => {
+            policy::check(client, filename.as_deref(), output.output)
+        }
         Cmd::Policy { ask: PolicyCmd::Explain { from, to, port, output } } => {
             into_exit_code(remote::explain(client, &from, &to, &port, output.output))
         }

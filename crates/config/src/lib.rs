@@ -126,6 +126,10 @@ pub struct Config {
     pub policy_unknown: UnknownPods,
     /// Whether to immediately drop established connections that a policy change denies.
     pub policy_established_drop: bool,
+    /// `POLICY_AUDIT`: the namespaces whose NetworkPolicies deny nothing.
+    pub policy_audit: Vec<String>,
+    /// True if `FLOW_HISTORY` is on, or a namespace is in audit mode.
+    pub flow_history: bool,
     /// This node's own overlay address.
     pub expose_ip: Option<IpNet>,
     /// Listen address for `/metrics`.
@@ -438,6 +442,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
     let peers = r.get("KUBE_PEERS", Vec::new(), value::peers);
     let ambiguous = peers.iter().filter_map(|peer| value::ambiguous_port_warning(peer, mesh_port));
     r.warnings.extend(ambiguous.map(|why| format!("KUBE_PEERS: {why}")));
+    let policy_audit = r.get("POLICY_AUDIT", Vec::new(), value::namespaces);
     let misspelled = misspelled::find(r.env);
     r.warnings.extend(misspelled.iter().map(ToString::to_string));
 
@@ -458,6 +463,9 @@ fn read_config(r: &mut Reader<'_>) -> Config {
             [("deny", UnknownPods::Deny), ("allow", UnknownPods::Allow)],
         ),
         policy_established_drop: r.keyword("POLICY_ESTABLISHED", [("drop", true), ("keep", false)]),
+        flow_history: r.keyword("FLOW_HISTORY", [("off", false), ("on", true)])
+            || !policy_audit.is_empty(),
+        policy_audit,
         expose_ip: r.get("EXPOSE_IP", None, |text| value::expose_ip(text, &ranges)),
         ranges,
         metrics_addr: r.get("METRICS_ADDR", None, value::listen_addr),

@@ -66,6 +66,8 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ("METRICS_ADDR", &["x", "6782", "0.0.0.0", "host:6782", ":0", "0.0.0.0:0", ":x"]),
     ("STATUS_ADDR", &["x", "6782", "1.2.3.4:99999"]),
     ("STATUS_UI", &["on", "pods"]),
+    ("FLOW_HISTORY", &["1h"]),
+    ("POLICY_AUDIT", &["*", "Shop", "shop/web"]),
     ("FLOW_METRICS", &["x", "-1", "1001"]),
     ("FORWARD_ACCEPT", &["maybe", "2"]),
     ("FAST_PATH", &["maybe", "2"]),

@@ -99,6 +99,19 @@ pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
     split_list(text).map(parse).collect()
 }
 
+/// Parses a list of Kubernetes namespace names.
+pub(super) fn namespaces(text: &str) -> Parsed<Vec<String>> {
+    let parse = |name: &str| {
+        let is_valid = name.len() <= 63
+            && name.trim_matches('-') == name
+            && name.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+        is_valid
+            .then(|| name.to_owned())
+            .ok_or_else(|| format!("`{}` is not a namespace name", escape_excerpt(name)))
+    };
+    split_list(text).map(parse).collect()
+}
+
 /// Parses an IPv4 network in netmask notation, such as `10.32.0.0/255.240.0.0`.
 fn parse_with_netmask(text: &str) -> Option<IpNet> {
     let (address, mask) = text.split_once('/')?;

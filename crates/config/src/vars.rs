@@ -142,6 +142,9 @@ pub const VARS: &[Var] = &[
     Var::new("POLICY_ESTABLISHED", "drop", "drop or keep").words(&["drop", "keep"])
         .example("keep")
         .help("what happens to established connections that a policy change denies"),
+    Var::new("POLICY_AUDIT", "", "namespace names, separated by commas")
+        .example("shop,billing")
+        .help("namespaces whose NetworkPolicies are audited instead of enforced; turns on FLOW_HISTORY"),
     Var::new("EXPOSE_IP", "", "an IP address, with or without prefix length")
         .alias(&["WEAVE_EXPOSE_IP"])
         .example("10.32.0.1/12")
@@ -156,6 +159,8 @@ pub const VARS: &[Var] = &[
     Var::new("STATUS_UI", "off", "off, nodes or all").words(&["off", "nodes", "all"])
         .help("serve the web UI at STATUS_ADDR to anyone who can reach it; nodes: omit pods and \
              flows"),
+    Var::new("FLOW_HISTORY", "off", "on or off").words(&["on", "off"])
+        .help("record the flows between workloads, for the workload map and `agent policy suggest`"),
     Var::new("FLOW_METRICS", "0", "a number from 0 to 1000").words(&["0"])
         .example("50")
         .help("number of busiest flows to export in /metrics, labeled with pod and service names"),

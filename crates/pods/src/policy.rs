@@ -13,7 +13,7 @@ use weft_netlink::bypass::Bypass;
 use weft_policy::engine::{AdmitError, EngineHandle, PolicyConfig, PolicyError};
 use weft_policy::feed::{CACHE_FILE, cached_pod_addresses};
 use weft_policy::objects::{LocalPod, PodRef};
-use weft_policy::world::Settings;
+use weft_policy::world::{Change, Settings};
 use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
 use weft_proto::attachment::AttachmentKey;
@@ -47,8 +47,12 @@ pub fn start(
         ipv4: has_family(Family::V4),
         ipv6: has_family(Family::V6),
     };
-    let config = PolicyConfig { settings, drop_established: config.policy_established_drop };
-    EngineHandle::start(config, flows).map(Some)
+    let engine_config = PolicyConfig { settings, drop_established: config.policy_established_drop };
+    let engine = EngineHandle::start(engine_config, flows)?;
+    if !config.policy_audit.is_empty() {
+        engine.submit(vec![Change::AuditedNamespaces(config.policy_audit.clone())]);
+    }
+    Ok(Some(engine))
 }
 
 /// Marks the addresses of this node's pods from before a reboot as just freed, so that new pods get

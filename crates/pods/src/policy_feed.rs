@@ -67,6 +67,7 @@ impl NetworkPolicy {
         Some(PolicyStatus {
             remembered_ms: feed.cached_at_ms,
             busy: engine.is_busy(),
+            audited_namespaces: self.config.policy_audit.clone(),
             sources: feed.sources,
             ..engine.report().status
         })

@@ -17,6 +17,7 @@ mod view;
 pub mod weave;
 
 pub use columns::format_columns;
+pub use text::format_duration;
 pub use view::View;
 
 #[cfg(test)]

@@ -27,6 +27,9 @@ pub(crate) fn summary_line(policy: &PolicyStatus) -> String {
     );
     let denied = policy.refused_in + policy.refused_out;
     let _ = write!(text, ", {} denied", pluralize(denied, "packet"));
+    if !policy.audited_namespaces.is_empty() {
+        let _ = write!(text, ", AUDIT MODE in {}", sanitize(&policy.audited_namespaces.join(", ")));
+    }
     if !policy.problems.is_empty() {
         let _ =
             write!(text, ", {} not enforced as written", pluralize(policy.problems.len(), "rule"));

@@ -39,7 +39,7 @@ pub(crate) fn format_millis(us: u64) -> String {
 }
 
 /// Formats a duration with its two largest units, such as `3d4h` or `5m2s`.
-pub(crate) fn format_duration(seconds: u64) -> String {
+pub fn format_duration(seconds: u64) -> String {
     let (d, h, m, s) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     match (d, h, m) {
         (0, 0, 0) => format!("{s}s"),

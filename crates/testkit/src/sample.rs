@@ -181,6 +181,7 @@ pub fn policy() -> PolicyStatus {
         synced: true,
         enforced: true,
         busy: false,
+        audited_namespaces: Vec::new(),
         pods: vec![
             pod("shop", "front", "10.32.0.6", open(), open()),
             pod("shop", "db", "10.32.0.5", direction(true, &db, 12), from_db),

@@ -17,6 +17,9 @@ pub struct PolicyStatus {
     pub remembered_ms: Option<u64>,
     /// Some received changes are not in the kernel yet.
     pub busy: bool,
+    /// The namespaces whose NetworkPolicies deny nothing, because of `POLICY_AUDIT`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub audited_namespaces: Vec<String>,
     /// Pods of this node.
     pub pods: Vec<PolicyPod>,
     /// The nftables table.

@@ -108,6 +108,7 @@ reasons! {
         EgressIpBlocked,
         EgressPortsLow,
         Exhausted [KeepsOut],
+        FlowHistoryFailed,
         ForeignLease,
         ForeignNexthop,
         ForeignPod,

@@ -1,10 +1,13 @@
-//! The graph of the workloads and of the connections between them in the last hour.
+//! What is derived from the flow history: the graph of workloads, and suggested and checked policies.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The input of the workload map.
+/// Maximum size of [`PolicyCheckRequest::manifest`].
+pub const MAX_POLICY_FILE_BYTES: usize = 1 << 20;
+
+/// The input of the workload map: the connections of the last hour.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkloadGraph {
@@ -74,4 +77,62 @@ pub enum Verdict {
     Unanswered,
     /// Network policy denies them.
     Denied,
+}
+
+/// How much of the cluster's traffic a result is based on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Coverage {
+    /// For how many seconds all nodes have recorded flows.
+    pub observed_s: u64,
+    /// False if a node's flows are missing now, or if a policy cannot be evaluated.
+    pub complete: bool,
+    /// What the user should review.
+    pub warnings: Vec<String>,
+}
+
+/// The response to `GET /v1/policy/suggestion`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicySuggestion {
+    /// What the policies are based on.
+    #[serde(flatten)]
+    pub coverage: Coverage,
+    /// The NetworkPolicies.
+    pub yaml: String,
+}
+
+/// The body of `POST /v1/policy/check`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PolicyCheckRequest {
+    /// YAML or JSON with policies that are added to the cluster's, or replace those with their names.
+    pub manifest: Option<String>,
+}
+
+/// The response to `POST /v1/policy/check`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyCheck {
+    /// What the result is based on.
+    #[serde(flatten)]
+    pub coverage: Coverage,
+    /// Number of flows that were checked.
+    pub checked: usize,
+    /// One entry for each flow and direction that would be denied.
+    pub denied: Vec<DeniedFlow>,
+}
+
+/// A flow that has worked, and that a policy would deny.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeniedFlow {
+    /// The client: `namespace/workload`, an address or a description.
+    pub from: String,
+    /// The server, likewise.
+    pub to: String,
+    /// For example `5432/tcp` or `icmp`.
+    pub port: String,
+    /// `ingress` or `egress`.
+    pub direction: String,
+    /// The rule that denies it, or the policies that do not allow it.
+    pub rule: String,
+    /// Seconds since it last worked.
+    pub idle_s: u64,
 }

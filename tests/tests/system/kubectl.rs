@@ -154,6 +154,22 @@ fn global_flags_reach_every_kubectl_call_and_never_the_agent() -> Result {
 }
 
 #[test]
+fn policy_check_reads_its_file_on_this_machine() -> Result {
+    let cluster = MockCluster::new()?;
+    for flag in [&["-f", "/dev/null"][..], &["--filename=/dev/null"], &["-f-"]] {
+        cluster.weft(&[&["policy", "check"], flag].concat())?;
+        let calls = cluster.calls()?;
+        ensure!(
+            calls.contains("[exec][-i]") && calls.contains("[agent][policy][check][-f][-]"),
+            "{calls}"
+        );
+    }
+    cluster.expect_rejection(&["policy", "check", "-f", "missing.yaml"], "cannot read")?;
+    cluster.expect_rejection(&["policy", "check", "-f"], "cannot read")?;
+    cluster.expect_rejection(&["policy", "check", "-f-", "-f-"], "only once")
+}
+
+#[test]
 fn it_runs_only_in_pods_of_the_one_daemonset() -> Result {
     let cluster = MockCluster::new()?;
     cluster.set("daemonsets", "apps|weft|other|\nnet|weft|uid|\n")?;

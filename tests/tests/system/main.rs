@@ -27,6 +27,7 @@ mod exhaustion;
 mod fast_path;
 mod faults;
 mod files;
+mod flow_history;
 mod footprint;
 mod grow;
 mod harness;

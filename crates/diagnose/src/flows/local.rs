@@ -93,6 +93,16 @@ impl LocalFlows {
         Flows { flows, truncated, notes }
     }
 
+    /// Calls `each` for every flow in conntrack, with the time of the snapshot in Unix milliseconds.
+    pub(crate) async fn for_each_tracked(
+        &self,
+        mut each: impl FnMut(&Flow, u64),
+    ) -> Result<(), String> {
+        let table = self.reader.table(self.pod_network(), self.dataplane.flows()).await?;
+        table.flows.iter().for_each(|it| each(&table.to_flow(it), table.taken_ms));
+        Ok(())
+    }
+
     fn pod_network(&self) -> PodNetwork {
         let view = self.mesh.view();
         let nodes = view.members.values().flat_map(|member| member.record.overlay.iter().copied());

@@ -4,10 +4,11 @@
 //! conntrack ─► table (sums and rates) ─► local (one node's list) ─► ui::gather (all nodes)
 //! network policy denials ────────────────┘
 //! ```
-//! The conntrack table is read only on request.
+//! The conntrack table is read only on request, and for the flow history if that is on.
 
 mod conntrack;
 pub(crate) mod filter;
+pub mod history;
 #[doc(hidden)]
 pub mod inspect;
 pub(crate) mod local;

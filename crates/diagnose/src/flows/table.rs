@@ -78,6 +78,8 @@ pub(super) struct Table {
     pub(super) uncounted: usize,
     /// Byte counters of each connection, sorted by connection ID.
     counters: Vec<(u64, [u64; 2])>,
+    /// When the snapshot was taken, in Unix milliseconds.
+    pub(super) taken_ms: u64,
     /// Time since the previous snapshot.
     interval: Duration,
 }
@@ -157,7 +159,12 @@ impl<'a> Builder<'a> {
 
     /// Returns the finished table. `interval` is the time since the previous snapshot.
     pub(super) fn finish(self, interval: Duration) -> Table {
-        let mut table = Table { flows: self.flows.into_iter().collect(), interval, ..self.table };
+        let mut table = Table {
+            flows: self.flows.into_iter().collect(),
+            interval,
+            taken_ms: self.now_ms,
+            ..self.table
+        };
         let both = |[sent, received]: [u64; 2]| sent.saturating_add(received);
         table.flows.sort_unstable_by_key(|(_, it)| {
             std::cmp::Reverse((both(it.delta_bytes), both(it.bytes)))

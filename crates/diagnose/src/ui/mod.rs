@@ -5,7 +5,7 @@
 //!            └─► overview: one document for all clients
 //! ```
 //! This work runs only while a client is watching, and its cost does not depend on the number of
-//! clients.
+//! clients. The exception is `recorder`, which runs whenever the flow history is on.
 
 mod cache;
 mod gather;
@@ -14,8 +14,10 @@ pub mod inspect;
 mod names;
 mod overview;
 mod queries;
+mod recorder;
 mod report;
 mod rounds;
+mod workloads;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,11 +26,12 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use tokio::sync::Notify;
 use weft_api::backend::{Observer, StatusBackend};
-use weft_api::messages::{Document, Scope, Selection};
+use weft_api::messages::{Document, Scope, Selection, WorkloadQuery};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{BackendError, IpamService};
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
+use weft_health::Conditions;
 use weft_kube::Kube;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
@@ -36,10 +39,12 @@ use weft_overlay::probe::driver::ProbeDriver;
 use weft_policy::engine::EngineHandle;
 use weft_proto::api::flows::Flows;
 use weft_proto::api::network::NodeReport;
+use weft_proto::api::workloads::WorkloadGraph;
 use weft_proto::id::NodeId;
 
 use self::cache::Cache;
 use self::queries::{ViewRequest, find_node, query_view};
+use crate::flows::history::{self, LocalHistory};
 use crate::flows::local::{LocalFlows, Reader};
 
 const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,6 +71,8 @@ pub struct WebUiInputs {
     pub status: Arc<dyn StatusBackend>,
     /// Probes other nodes through the tunnel.
     pub probes: Arc<ProbeDriver>,
+    /// Where a failure of the flow history is reported.
+    pub conditions: Arc<Conditions>,
 }
 
 /// The data source of the web UI and of `agent flows`.
@@ -79,14 +86,36 @@ pub struct WebUi {
     status: Arc<dyn StatusBackend>,
     probes: Arc<ProbeDriver>,
     flows: LocalFlows,
+    /// `None` if the flow history is off.
+    history: Option<Arc<LocalHistory>>,
+    conditions: Arc<Conditions>,
     state: UiState,
 }
 
 impl WebUi {
-    /// Creates the data source. It does no work until a client uses it.
+    /// Creates the data source. It deletes the flow history if that is off.
     pub fn new(inputs: WebUiInputs) -> Self {
-        let WebUiInputs { config, mesh, consensus, ipam, dataplane, policy, kube, status, probes } =
-            inputs;
+        let WebUiInputs {
+            config,
+            mesh,
+            consensus,
+            ipam,
+            dataplane,
+            policy,
+            kube,
+            status,
+            probes,
+            conditions,
+        } = inputs;
+        let history = policy
+            .clone()
+            .filter(|_| config.flow_history)
+            .map(|it| Arc::new(LocalHistory::open(&config, ipam.clone(), it)));
+        if history.is_none()
+            && let Err(error) = history::remove(&config)
+        {
+            tracing::warn!(%error, "cannot remove the nftables tables of the flow history");
+        }
         let flows = LocalFlows {
             mesh: mesh.clone(),
             consensus: consensus.clone(),
@@ -96,7 +125,36 @@ impl WebUi {
             reader: Reader::default(),
         };
         let (me, state) = (mesh.me(), UiState::default());
-        Self { config, me, mesh, consensus, ipam, kube, status, probes, flows, state }
+        Self {
+            config,
+            me,
+            mesh,
+            consensus,
+            ipam,
+            kube,
+            status,
+            probes,
+            flows,
+            history,
+            conditions,
+            state,
+        }
+    }
+
+    /// Writes the flow history to disk before the agent exits.
+    pub fn save_history(&self) {
+        if let Some(Err(why)) = self.history.as_deref().map(LocalHistory::save) {
+            tracing::warn!("{why}");
+        }
+    }
+
+    fn local_history(&self) -> Result<&LocalHistory, BackendError> {
+        let why = if self.config.flow_history {
+            "the flow history needs Kubernetes and network policy (EXPECT_NPC=1)"
+        } else {
+            "the flow history is off; set FLOW_HISTORY=on in the DaemonSet"
+        };
+        self.history.as_deref().ok_or_else(|| BackendError::NotFound(why.to_owned()))
     }
 
     async fn cached_document(&self, key: &str, work: BoxFuture<'_, Document>) -> Document {
@@ -110,20 +168,27 @@ impl WebUi {
     /// returns.
     pub async fn run(self: Arc<Self>) {
         queries::serve(&self);
-        tokio::join!(rounds::run(&self), self.expire_caches());
+        let record = async {
+            if let Some(local) = &self.history {
+                tokio::join!(Box::pin(recorder::run(&self, local)), local.follow_pods());
+            }
+        };
+        tokio::join!(rounds::run(&self), self.expire_caches(), record);
     }
 
     /// Frees cached data once no client is watching, then sleeps until the next use.
     async fn expire_caches(&self) {
-        let UiState { responses, gathered, names, used, .. } = &self.state;
+        let UiState { responses, gathered, graph, names, used, .. } = &self.state;
         loop {
             used.notified().await;
             loop {
                 tokio::time::sleep(CACHE_EXPIRY_INTERVAL).await;
 
                 let now = Instant::now();
-                let is_cache_empty =
-                    responses.expire(now) & gathered.expire(now) & names.expire(now);
+                let is_cache_empty = responses.expire(now)
+                    & gathered.expire(now)
+                    & graph.expire(now)
+                    & names.expire(now);
                 if is_cache_empty & self.flows.reader.expire(now) {
                     break;
                 }
@@ -140,6 +205,11 @@ struct UiState {
     responses: Cache<Document>,
     /// Documents gathered for API clients.
     gathered: Cache<Document>,
+    graph: Cache<Result<Arc<WorkloadGraph>, BackendError>>,
+    /// Held while the nodes' flow histories are fetched, to bound the memory for their responses.
+    gathering: tokio::sync::Mutex<()>,
+    /// Held while a result is computed from them.
+    computing: Arc<tokio::sync::Mutex<()>>,
     used: Notify,
 }
 
@@ -150,6 +220,9 @@ impl Default for UiState {
             rounds: rounds::Rounds::default(),
             responses: Cache::new(Duration::from_millis(250), 16),
             gathered: Cache::new(Duration::from_millis(900), 16),
+            graph: Cache::new(Duration::from_secs(4), 1),
+            gathering: tokio::sync::Mutex::default(),
+            computing: Arc::default(),
             used: Notify::new(),
         }
     }
@@ -187,6 +260,10 @@ impl Observer for WebUi {
                 Box::pin(async { to_document(&gather::gather(self, &scope, &selection).await?) });
             self.cached_document(&format!("flows {scope:?} {selection:?}"), fetch).await
         })
+    }
+
+    fn workloads(&self, query: WorkloadQuery) -> BoxFuture<'_, Document> {
+        Box::pin(workloads::respond(self, query))
     }
 
     fn flows_for_metrics(&self) -> BoxFuture<'_, Option<Flows>> {

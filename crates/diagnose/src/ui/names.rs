@@ -146,24 +146,27 @@ async fn fetch_pods(ui: &WebUi, node: NodeId) -> Arc<Pods> {
     ui.state.names.pods.get(&node.to_string(), fetch).await
 }
 
+/// Returns the names of all Services, or a note that says why they are unavailable.
+pub(super) async fn list_services(ui: &WebUi) -> Result<Arc<ServiceNames>, String> {
+    let Some(kube) = &ui.kube else { return Ok(Arc::default()) };
+    let list = Box::pin(async {
+        kube.service_names()
+            .await
+            .map(Arc::new)
+            .map_err(|why| format!("service names are unavailable: cannot list services: {why}"))
+    });
+    ui.state.names.services.get("", list).await
+}
+
 /// Resolves the names of the services and host ports that the clients connected to.
 pub(super) async fn resolve_service_names(ui: &WebUi, flows: &mut Flows) {
     let view = ui.mesh.view();
     let nodes = NodesByAddress::new(&view);
     let mut services = Arc::default();
-    if let Some(kube) = &ui.kube
-        && flows.flows.iter().any(|flow| flow.service.is_some())
-    {
-        let list = Box::pin(async {
-            kube.service_names().await.map(Arc::new).map_err(|error| error.to_string())
-        });
-        match ui.state.names.services.get("", list).await {
+    if flows.flows.iter().any(|flow| flow.service.is_some()) {
+        match list_services(ui).await {
             Ok(listed) => services = listed,
-            Err(why) => {
-                flows
-                    .notes
-                    .push(format!("service names are unavailable: cannot list services: {why}"));
-            }
+            Err(note) => flows.notes.push(note),
         }
     }
     for Flow { node, service, .. } in &mut flows.flows {

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weft_api::messages::{Document, Selection};
 use weft_cluster::leases::BackendError;
+use weft_host::lock;
 use weft_mesh::net::{CallError, PeerNet, Service};
 use weft_overlay::probe::meter::MAX_METERED_PEERS;
 use weft_overlay::query::{QueryError, other_nodes, require_key};
@@ -28,7 +29,7 @@ const MAX_FAULTY_PATHS: usize = 8;
 /// Maximum number of paths in the details of one node.
 const MAX_DETAIL_PATHS: usize = 256;
 
-/// A request for a view of one node. The response is a [`NodeReport`], except for [`Self::Flows`].
+/// A request for a view of one node. The response is a [`NodeReport`], except for the last three.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ViewRequest {
@@ -41,6 +42,12 @@ pub(crate) enum ViewRequest {
     /// Only the names and addresses of pods.
     Pods,
     Flows(Selection),
+    /// The identities of the node's current and recent pods.
+    Directory,
+    /// The node's flow history, with all flows that are older than `max_age_s`.
+    History {
+        max_age_s: u8,
+    },
 }
 
 impl ViewRequest {
@@ -67,11 +74,25 @@ async fn respond(ui: &WebUi, request: &ViewRequest) -> Document {
             ViewRequest::Faults => build_report(ui, PathState::Detour, MAX_FAULTY_PATHS, false),
             ViewRequest::Details => build_report(ui, PathState::Ok, MAX_DETAIL_PATHS, true),
             ViewRequest::Pods => NodeReport { pods: list_pods(ui, &[]), ..NodeReport::default() },
+            ViewRequest::Directory => {
+                let local = ui.local_history()?;
+                local.update_directory().await;
+                return to_document(&lock(&local.recorded).directory);
+            }
+            ViewRequest::History { max_age_s } => {
+                let local = ui.local_history()?;
+                local.wait_updated(Duration::from_secs((*max_age_s).into())).await;
+                return to_document(&lock(&local.recorded).history);
+            }
             ViewRequest::Flows(selection) => {
                 return to_document(&ui.flows.list(selection).await);
             }
         })
     });
+    // A cached response could be older than what the caller has observed.
+    if matches!(request, ViewRequest::Directory | ViewRequest::History { .. }) {
+        return work.await;
+    }
     state.used.notify_one();
     state.responses.get(&request.to_json(), work).await
 }

@@ -13,7 +13,7 @@ use super::batch::{
 };
 use super::expr::Rule;
 use super::types::{CLASSID, Hook, IFNAME, IPV6, concat};
-use crate::codec::{Writer, attr, attrs, text};
+use crate::codec::{Writer, attr, attrs, be64, text};
 use crate::socket::{NetlinkError, NetlinkSocket};
 use crate::uapi::*;
 
@@ -246,11 +246,17 @@ impl Table {
 
     /// Returns the keys in a set. A missing set counts as empty.
     pub fn read_keys(&mut self, set: &str) -> Result<Vec<Vec<u8>>, NetlinkError> {
+        Ok(self.read_expiring_keys(set)?.into_iter().map(|(key, _)| key).collect())
+    }
+
+    /// Like [`Self::read_keys`], with the milliseconds until each key expires, or 0 if it never does.
+    pub fn read_expiring_keys(&mut self, set: &str) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
         let lists = self.dump(NFT_MSG_GETSETELEM, Some(&self.set_name(set)), 3)?;
         let elements = lists.iter().flat_map(|list| attrs(list));
         Ok(elements
             .filter_map(|(_, it)| {
-                Some(attr(attr(it, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?.to_vec())
+                let key = attr(attr(it, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?.to_vec();
+                Some((key, attr(it, NFTA_SET_ELEM_EXPIRATION).and_then(be64).unwrap_or(0)))
             })
             .collect())
     }

@@ -44,9 +44,18 @@ impl Rule {
     /// Adds the key that starts at `reg` to a set. An existing element is only read and keeps its
     /// expiry time, so CPUs do not contend for it.
     pub fn add_to_set(self, set: &str, reg: u32) -> Self {
+        self.dynset(NFT_DYNSET_OP_ADD, set, reg)
+    }
+
+    /// Like [`Self::add_to_set`], and resets the timeout of an existing element.
+    pub fn update_set(self, set: &str, reg: u32) -> Self {
+        self.dynset(NFT_DYNSET_OP_UPDATE, set, reg)
+    }
+
+    fn dynset(self, operation: u32, set: &str, reg: u32) -> Self {
         self.expr("dynset", |w| {
             w.attr_str(1, set);
-            w.attr_be32(3, NFT_DYNSET_OP_ADD);
+            w.attr_be32(3, operation);
             w.attr_be32(4, reg);
         })
     }

@@ -12,7 +12,7 @@ use weft_api::backend::{
     AddressBackend, AttachmentBackend, ClusterBackend, DiagnosticsBackend, MigrationBackend,
     Observer, StatusBackend,
 };
-use weft_api::messages::{Document, NodeReply, RelayRequest, Scope, Selection};
+use weft_api::messages::{Document, NodeReply, RelayRequest, Scope, Selection, WorkloadQuery};
 use weft_cluster::leases::BackendError;
 use weft_config::StatusUi;
 use weft_proto::api::flows::{Flows, MAX_FLOWS};
@@ -63,6 +63,10 @@ impl Observer for CountingBackend {
         } else {
             out_of_bounds()
         })
+    }
+
+    fn workloads(&self, _: WorkloadQuery) -> BoxFuture<'_, Document> {
+        self.count_call(not_found())
     }
 
     fn flows_for_metrics(&self) -> BoxFuture<'_, Option<Flows>> {

@@ -11,6 +11,7 @@ mod churn;
 mod disruptions;
 mod ingress;
 mod kubeadm;
+mod least_privilege;
 mod load_balancer;
 mod membership;
 mod misconfiguration;

@@ -1,0 +1,143 @@
+//! The task that adds this node's connections to its flow history.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use weft_host::{lock, machine};
+use weft_mesh::net::PeerNet;
+use weft_proto::api::{Condition, Health, Reason};
+use weft_workloads::directory::Directory;
+use weft_workloads::kernel::{FlowTables, KernelFlows};
+use weft_workloads::observation::{Observation, Resolver};
+
+use super::WebUi;
+use super::queries::{ViewRequest, query_view};
+use crate::flows::history::LocalHistory;
+
+const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum pause between two updates, however many clients ask for one.
+const UPDATE_COOLDOWN: Duration = Duration::from_millis(500);
+/// The time between two writes of the file if there are new flows, and if there are none.
+const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(300);
+const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(3600);
+/// Older denials are in the history already, and their pods may have left the directories.
+const MAX_DENIAL_AGE_S: u64 = 120;
+const DIRECTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_CONCURRENT_QUERIES: usize = 16;
+
+/// Records flows. Never returns.
+pub(super) async fn run(ui: &WebUi, local: &Arc<LocalHistory>) {
+    // The pod CIDRs are unknown until this node has joined the cluster.
+    while ui.consensus.ledger().ranges().is_empty() {
+        tokio::time::sleep(UPDATE_COOLDOWN).await;
+    }
+    let (tables, mut saved_at, mut save_error) = (Arc::default(), Instant::now(), None);
+    loop {
+        let start = Instant::now();
+        let error = update(ui, local, &tables).await.err();
+        if error.is_some() {
+            lock(&local.recorded).history.delay.clone_from(&error);
+        }
+        local.updated_at.send_replace(Some(start));
+
+        let is_urgent = save_error.is_some() || lock(&local.recorded).history.has_new_flows;
+        if saved_at.elapsed() >= if is_urgent { MIN_SAVE_INTERVAL } else { MAX_SAVE_INTERVAL } {
+            lock(&local.recorded).history.has_new_flows = false;
+            let local = local.clone();
+            save_error = machine::blocking(move || local.save()).await.ok().and_then(Result::err);
+            saved_at = Instant::now();
+        }
+        let condition = error.or(save_error.clone()).map(|why| {
+            Condition::new(
+                Health::Degraded,
+                Reason::FlowHistoryFailed,
+                why,
+                "see `agent explain FlowHistoryFailed`",
+            )
+        });
+        ui.conditions.set(Reason::FlowHistoryFailed, condition);
+        tokio::time::sleep(UPDATE_COOLDOWN).await;
+        let _ = tokio::time::timeout(UPDATE_INTERVAL, local.update_requested.notified()).await;
+    }
+}
+
+async fn update(
+    ui: &WebUi,
+    local: &LocalHistory,
+    tables: &Arc<Mutex<FlowTables>>,
+) -> Result<(), String> {
+    let (tables, pod_cidrs) = (tables.clone(), ui.consensus.ledger().ranges().to_vec());
+    let read = machine::blocking(move || lock(&tables).read(&pod_cidrs, machine::now_ms));
+    let KernelFlows { mut observations, loss } = read
+        .await
+        .map_err(|it| it.to_string())?
+        .map_err(|it| format!("cannot record flows in nftables: {it}"))?;
+    ui.flows
+        .for_each_tracked(|flow, at_ms| observations.extend(Observation::from_flow(flow, at_ms)))
+        .await?;
+    let mut denials = local.policy.recent_denials().await.map_err(|it| it.to_string())?;
+    denials.retain(|flow| flow.refused.as_ref().is_some_and(|it| it.ago_s <= MAX_DENIAL_AGE_S));
+    observations
+        .extend(denials.iter().filter_map(|it| Observation::from_flow(it, machine::now_ms())));
+
+    let resolver = build_resolver(ui, local, &observations).await;
+    let is_synced = local.policy.report().status.enforced;
+    let (history, now_ms) = (&mut lock(&local.recorded).history, machine::now_ms());
+    history.update(&observations, &resolver, now_ms);
+    loss.into_iter().for_each(|why| history.report_loss(why, now_ms));
+    if !is_synced {
+        history.delay =
+            Some("its agent has not loaded the pods from the API server yet".to_owned());
+    }
+    Ok(())
+}
+
+/// Asks the nodes that own the observed addresses for their pods.
+async fn build_resolver(
+    ui: &WebUi,
+    local: &LocalHistory,
+    observations: &[Observation],
+) -> Resolver {
+    local.update_directory().await;
+    let (view, ledger) = (ui.mesh.view(), ui.consensus.ledger());
+    let node_addresses =
+        view.members.values().flat_map(|it| it.record.overlay.iter().chain(&it.record.underlay));
+    let mut resolver = Resolver {
+        pod_cidrs: ledger.ranges().to_vec(),
+        own_addresses: ui
+            .ipam
+            .own_addresses()
+            .into_iter()
+            .chain(ui.flows.dataplane.addresses().iter().copied())
+            .collect(),
+        node_addresses: node_addresses.copied().collect(),
+        local: lock(&local.recorded).directory.clone(),
+        ..Resolver::default()
+    };
+    let mut owners = BTreeMap::new();
+    for address in observations.iter().flat_map(Observation::addresses) {
+        if !resolver.node_addresses.contains(&address)
+            && !resolver.owners.contains_key(&address)
+            && let Some(owner) =
+                ledger.owner_of(address).map(|it| it.owner).filter(|it| *it != ui.me)
+        {
+            resolver.owners.insert(
+                address,
+                owners.entry(owner).or_insert_with(|| view.name_of(owner)).clone(),
+            );
+        }
+    }
+    let queries = stream::iter(owners).map(|(node, name)| async move {
+        let directory =
+            query_view::<Directory>(ui, node, &ViewRequest::Directory, DIRECTORY_QUERY_TIMEOUT);
+        Some((name, directory.await.ok()?.received_at(machine::now_ms())))
+    });
+    resolver.remote = queries
+        .buffer_unordered(MAX_CONCURRENT_QUERIES)
+        .filter_map(std::future::ready)
+        .collect()
+        .await;
+    resolver
+}

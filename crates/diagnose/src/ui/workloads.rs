@@ -1,0 +1,114 @@
+//! Gathers the flow history of all nodes, for the workload map and `agent policy suggest` and `check`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use weft_api::messages::{Document, WorkloadQuery};
+use weft_cluster::leases::BackendError;
+use weft_host::machine;
+use weft_mesh::net::PeerNet;
+use weft_overlay::query::other_nodes;
+use weft_policy::explain::Preview;
+use weft_proto::api::workloads::WorkloadGraph;
+use weft_workloads::check::check;
+use weft_workloads::cluster::ClusterHistory;
+use weft_workloads::graph;
+use weft_workloads::suggest::suggest;
+
+use super::names::list_services;
+use super::queries::{ViewRequest, query_view};
+use super::{WebUi, to_document};
+
+const MAX_NODES: usize = 256;
+/// A response can have 4 MiB.
+const MAX_CONCURRENT_QUERIES: usize = 8;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
+/// How old the flows on the map may be.
+const MAP_MAX_AGE_S: u8 = 10;
+
+pub(super) async fn respond(ui: &WebUi, query: WorkloadQuery) -> Document {
+    match query {
+        WorkloadQuery::Map(_) if ui.history.is_none() => to_document(&()),
+        WorkloadQuery::Map(parameters) => {
+            let graph = ui.state.graph.get("", Box::pin(build_graph(ui))).await?;
+            ui.state.used.notify_one();
+            compute(ui, move || to_document(&(&*graph, parameters))).await
+        }
+        WorkloadQuery::Suggest(namespace) => {
+            let (history, preview) = gather(ui, 0).await?;
+            compute(ui, move || {
+                to_document(
+                    &suggest(&history, preview, &namespace).map_err(BackendError::NotFound)?,
+                )
+            })
+            .await
+        }
+        WorkloadQuery::Check(request) => {
+            let (history, preview) = gather(ui, 0).await?;
+            compute(ui, move || {
+                to_document(
+                    &check(&history, preview, request.manifest.as_deref())
+                        .map_err(BackendError::BadRequest)?,
+                )
+            })
+            .await
+        }
+    }
+}
+
+async fn build_graph(ui: &WebUi) -> Result<Arc<WorkloadGraph>, BackendError> {
+    let (gathered, services) = tokio::join!(gather(ui, MAP_MAX_AGE_S), list_services(ui));
+    let (history, preview) = gathered?;
+    compute(ui, move || {
+        let mut graph = graph::build(&history, preview, |it| {
+            services.as_ref().ok()?.by_address(it).map(str::to_owned)
+        });
+        graph.notes.extend(services.err());
+        Ok(Arc::new(graph))
+    })
+    .await
+}
+
+/// Runs one computation at a time, because consensus needs the same small thread pool.
+async fn compute<T: Send + 'static>(
+    ui: &WebUi,
+    work: impl FnOnce() -> Result<T, BackendError> + Send + 'static,
+) -> Result<T, BackendError> {
+    let guard = ui.state.computing.clone().lock_owned().await;
+    let result = machine::blocking(move || (work(), guard).0).await;
+    result.map_err(|it| BackendError::Internal(it.to_string()))?
+}
+
+async fn gather(ui: &WebUi, max_age_s: u8) -> Result<(ClusterHistory, Preview), BackendError> {
+    let (policy, ledger, view) =
+        (&ui.local_history()?.policy, ui.consensus.ledger(), ui.mesh.view());
+    if !policy.report().status.enforced {
+        return Err(BackendError::NotReady(
+            "the agent has not loaded the cluster's policies yet".to_owned(),
+        ));
+    }
+    let mut nodes = other_nodes(&ledger, &ui.mesh);
+    nodes.insert(ui.me, ui.config.node_name.clone());
+    if nodes.len() > MAX_NODES {
+        return Err(BackendError::BadRequest(format!(
+            "the flow history supports up to {MAX_NODES} nodes"
+        )));
+    }
+    let addresses = nodes
+        .keys()
+        .filter_map(|it| view.members.get(it))
+        .flat_map(|it| it.record.real_addresses());
+    let mut history =
+        ClusterHistory::new(machine::now_ms(), ledger.ranges().to_vec(), addresses.collect());
+    let _guard = ui.state.gathering.lock().await;
+    let queries = stream::iter(nodes).map(|(node, name)| async move {
+        (name, query_view(ui, node, &ViewRequest::History { max_age_s }, QUERY_TIMEOUT).await)
+    });
+    let mut responses = queries.buffer_unordered(MAX_CONCURRENT_QUERIES);
+    while let Some((name, response)) = responses.next().await {
+        history.add(&name, response);
+    }
+    let preview = policy.with_world(Preview::of).await;
+    Ok((history, preview.map_err(|it| BackendError::Internal(it.to_string()))?))
+}

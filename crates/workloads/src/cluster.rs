@@ -1,0 +1,165 @@
+//! The merged flow histories of all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use weft_host::text::format_utc;
+use weft_policy::explain::Preview;
+use weft_policy::state::Direction;
+use weft_policy::verdict::Flow;
+use weft_proto::api::workloads::Coverage;
+
+use crate::history::{History, RETENTION_MS};
+use crate::identity::{Identity, IdentityId, Labels, Workload};
+use crate::kernel::ELEMENT_TIMEOUT_MS;
+use crate::record::{FlowKey, Peer, Record};
+
+const MAX_RECORDS: usize = 65_536;
+
+/// The flows of the whole cluster.
+#[derive(Debug, Default)]
+pub struct ClusterHistory {
+    pub(crate) now_ms: u64,
+    pub(crate) pod_cidrs: Vec<IpNet>,
+    /// The nodes' addresses outside the pod CIDRs.
+    pub(crate) node_addresses: BTreeSet<IpAddr>,
+    pub(crate) identities: BTreeMap<IdentityId, Identity>,
+    pub(crate) replicas: BTreeMap<IdentityId, u32>,
+    pub(crate) records: BTreeMap<FlowKey, Record>,
+    /// The shortest time for which a node has recorded.
+    observed_ms: Option<u64>,
+    /// Why flows are missing now.
+    missing: BTreeSet<String>,
+    /// The age and the description of each node's last loss.
+    losses: BTreeSet<(u64, String)>,
+}
+
+impl ClusterHistory {
+    /// Creates a history without any node's flows.
+    pub fn new(now_ms: u64, pod_cidrs: Vec<IpNet>, node_addresses: BTreeSet<IpAddr>) -> Self {
+        Self { now_ms, pod_cidrs, node_addresses, ..Self::default() }
+    }
+
+    /// Adds a node's history, or the reason why it is unavailable.
+    pub fn add(&mut self, node: &str, history: Result<History, String>) {
+        let history = match history {
+            Ok(history) => history,
+            Err(why) => {
+                return self
+                    .missing
+                    .extend([format!("the flows of node {node} are missing: {why}")]);
+            }
+        };
+        let age = |at_ms| history.updated_ms.saturating_sub(at_ms);
+        self.observed_ms =
+            Some(age(history.started_ms).min(self.observed_ms.unwrap_or(RETENTION_MS)));
+        self.missing.extend(
+            history.delay.map(|why| format!("recent flows of node {node} are missing: {why}")),
+        );
+        self.losses.extend(history.loss.map(|(at_ms, why)| {
+            (
+                age(at_ms),
+                format!("node {node} may have missed flows before {}: {why}", format_utc(at_ms)),
+            )
+        }));
+        self.identities.extend(history.identities);
+        for (id, count) in history.replicas {
+            self.replicas
+                .entry(id)
+                .and_modify(|it| *it = it.saturating_add(count))
+                .or_insert(count);
+        }
+        for (key, record) in history.records {
+            if let Some(known) = self.records.get_mut(&key) {
+                known.add(&record);
+            } else if self.records.len() < MAX_RECORDS {
+                self.records.insert(key, record);
+            } else {
+                self.missing
+                    .insert(format!("the cluster has more than {MAX_RECORDS} different flows"));
+            }
+        }
+    }
+
+    /// Describes how complete the last `period_ms` of the history are.
+    pub(crate) fn coverage(&self, period_ms: u64) -> Coverage {
+        let observed_ms = self.observed_ms.unwrap_or(0);
+        let losses = || self.losses.iter().filter(|(age, _)| *age <= observed_ms.min(period_ms));
+        Coverage {
+            observed_s: observed_ms / 1000,
+            complete: self.missing.is_empty() && losses().all(|(age, _)| *age > ELEMENT_TIMEOUT_MS),
+            warnings: self.missing.iter().chain(losses().map(|(_, it)| it)).cloned().collect(),
+        }
+    }
+
+    pub(crate) fn identity(&self, peer: Peer) -> Option<&Identity> {
+        if let Peer::Pod(id) = peer { self.identities.get(&id) } else { None }
+    }
+
+    pub(crate) fn name(&self, peer: Peer) -> String {
+        match peer {
+            Peer::Pod(_) | Peer::UnknownPod => self
+                .identity(peer)
+                .map_or_else(|| "unidentified pods".to_owned(), |it| it.workload.to_string()),
+            Peer::Node(_) | Peer::OwnNode(_) => "nodes".to_owned(),
+            Peer::External(address) => address.to_string(),
+            Peer::ManyExternal => "other external addresses".to_owned(),
+        }
+    }
+
+    /// Returns the labels that all pods of each workload have.
+    pub(crate) fn common_labels(&self) -> BTreeMap<&Workload, Labels> {
+        let mut all = BTreeMap::<_, Labels>::new();
+        for Identity { workload, labels, .. } in self.identities.values() {
+            all.entry(workload)
+                .or_insert_with(|| labels.clone())
+                .retain(|key, value| labels.get(key) == Some(value));
+        }
+        all
+    }
+
+    /// Returns true if a client's packets to a pod have never passed the server's node. Except for
+    /// TCP, the client's node cannot tell that by itself.
+    pub(crate) fn is_undelivered(&self, key: &FlowKey) -> bool {
+        let (Direction::Egress, Peer::Pod(subject)) = (key.direction, key.peer) else {
+            return false;
+        };
+        let from = |peer| FlowKey { subject, direction: Direction::Ingress, peer, ..key.clone() };
+        // After SNAT, the server sees a node as its client.
+        let from_nodes =
+            self.records.range(from(Peer::UnknownPod)..from(Peer::External([0; 4].into())));
+        let mut received =
+            from_nodes.map(|(_, it)| it).chain(self.records.get(&from(Peer::Pod(key.subject))));
+        key.protocol != "tcp" && !received.any(|it| it.activity.has_worked())
+    }
+
+    /// Returns the flows that have worked.
+    pub(crate) fn working_flows(&self) -> impl Iterator<Item = (&FlowKey, &Record)> {
+        self.records
+            .iter()
+            .filter(|(key, it)| it.activity.has_worked() && !self.is_undelivered(key))
+    }
+
+    /// Returns why the policies in `preview` deny a flow, if they do.
+    pub(crate) fn find_denial(
+        &self,
+        preview: &mut Preview,
+        key: &FlowKey,
+        record: &Record,
+    ) -> Option<String> {
+        let pods = key
+            .ends()
+            .into_iter()
+            .zip(record.sample)
+            .filter_map(|(peer, address)| Some(self.identity(peer)?.to_pod(address)));
+        let flow = Flow { protocol: key.policy_protocol(), port: key.port };
+        preview.find_denial(
+            pods.collect(),
+            record.sample,
+            flow,
+            key.direction,
+            matches!(key.peer, Peer::OwnNode(_)),
+        )
+    }
+}

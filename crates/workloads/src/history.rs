@@ -1,0 +1,227 @@
+//! The flow history of one node's pods, in bounded memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use weft_policy::state::Direction;
+
+use crate::identity::{Identity, IdentityId};
+use crate::kernel::ELEMENT_TIMEOUT_MS;
+use crate::observation::{Observation, Resolver};
+use crate::record::{FlowKey, Peer, Record};
+
+pub(crate) const HOUR_MS: u64 = 3_600_000;
+/// How long flows that have worked are kept. It covers weekly CronJobs. Others are kept for an hour.
+pub(crate) const RETENTION_MS: u64 = 8 * 24 * HOUR_MS;
+/// The limits on flows that have worked. Together with the next two, they keep the history's JSON
+/// below the size limit of a mesh message.
+pub(crate) const WORKING_FLOWS: Quota = Quota { per_node: 8192, per_subject: 2048 };
+/// The limits on flows that have never worked, such as those of a port scan.
+const FAILED_FLOWS: Quota = Quota { per_node: 1024, per_subject: 64 };
+const MAX_IDENTITY_BYTES: usize = 768 * 1024;
+/// Maximum number of external addresses that are listed for one workload, direction and port.
+pub(crate) const MAX_EXTERNAL_PEERS: usize = 16;
+
+pub(crate) struct Quota {
+    per_node: usize,
+    /// The limit for one identity and direction.
+    pub per_subject: usize,
+}
+
+/// How much of each limit is in use.
+#[derive(Default)]
+struct Usage {
+    /// The number of flows that have not worked, and of those that have.
+    per_node: [usize; 2],
+    per_subject: BTreeMap<(IdentityId, Direction), [usize; 2]>,
+    identity_bytes: usize,
+}
+
+impl Usage {
+    /// Counts a flow, unless that would exceed a limit.
+    fn try_add(&mut self, key: &FlowKey, has_worked: bool) -> bool {
+        let (class, quota) = if has_worked { (1, WORKING_FLOWS) } else { (0, FAILED_FLOWS) };
+        let of_subject =
+            &mut self.per_subject.entry((key.subject, key.direction)).or_default()[class];
+        let fits = *of_subject < quota.per_subject && self.per_node[class] < quota.per_node;
+        *of_subject += usize::from(fits);
+        self.per_node[class] += usize::from(fits);
+        fits
+    }
+}
+
+/// The flows of one node's pods. All times are Unix milliseconds on that node's clock.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    pub(crate) started_ms: u64,
+    pub(crate) updated_ms: u64,
+    /// Why the latest flows are missing. A later update can still add them.
+    pub delay: Option<String>,
+    /// When and why flows were last lost.
+    pub(crate) loss: Option<(u64, String)>,
+    pub(crate) identities: BTreeMap<IdentityId, Identity>,
+    /// The number of running pods with each identity.
+    pub(crate) replicas: BTreeMap<IdentityId, u32>,
+    #[serde(serialize_with = "serialize_pairs", deserialize_with = "deserialize_pairs")]
+    pub(crate) records: BTreeMap<FlowKey, Record>,
+    /// Set when a flow has worked for the first time. Whoever stores the history clears it.
+    #[serde(skip)]
+    pub has_new_flows: bool,
+}
+
+impl History {
+    /// Notes that flows may have been lost.
+    pub fn report_loss(&mut self, why: &str, now_ms: u64) {
+        self.loss = Some((now_ms, why.to_owned()));
+    }
+
+    /// Adds observations, and replaces all rates with theirs.
+    pub fn update(&mut self, observations: &[Observation], resolver: &Resolver, now_ms: u64) {
+        if self.started_ms == 0 {
+            self.started_ms = now_ms;
+        } else if now_ms.saturating_sub(self.updated_ms) > ELEMENT_TIMEOUT_MS {
+            self.report_loss("the agent was not recording", now_ms);
+        }
+        (self.updated_ms, self.delay, self.replicas) =
+            (now_ms, None, resolver.local.replicas.clone());
+        let mut usage = self.expire();
+        for observation in observations {
+            self.add_observation(observation, resolver, &mut usage);
+        }
+        // A selector must also tell a workload from those that have no connections.
+        for (id, identity) in &resolver.local.identities {
+            self.add_identity(*id, identity, &mut usage);
+        }
+    }
+
+    fn expire(&mut self) -> Usage {
+        let (mut usage, mut used) = (Usage::default(), BTreeSet::new());
+        self.records.retain(|key, Record { activity, .. }| {
+            activity.bytes_per_second = 0;
+            if self.updated_ms.saturating_sub(activity.allowed_ms) > RETENTION_MS {
+                activity.allowed_ms = 0;
+            }
+            let is_recent = activity.has_worked()
+                || self.updated_ms.saturating_sub(activity.latest_ms()) <= HOUR_MS;
+            is_recent && usage.try_add(key, activity.has_worked())
+        });
+        used.extend(self.records.keys().flat_map(FlowKey::ends));
+        self.identities.retain(|id, _| used.contains(&Peer::Pod(*id)));
+        usage.identity_bytes = self.identities.values().map(|it| it.to_json().len()).sum();
+        usage
+    }
+
+    fn add_observation(
+        &mut self,
+        observation: &Observation,
+        resolver: &Resolver,
+        usage: &mut Usage,
+    ) {
+        let ([client, server], at_ms) = (observation.addresses(), observation.time_ms());
+        for (direction, own, other) in
+            [(Direction::Egress, client, server), (Direction::Ingress, server, client)]
+        {
+            if !resolver.is_local_pod(own)
+                || observation.direction.is_some_and(|it| it != direction)
+            {
+                continue;
+            }
+            let Some((subject, identity)) = resolver.local.identity_at(own, at_ms) else {
+                continue;
+            };
+            let (peer, peer_identity) = match resolver.resolve(other, at_ms) {
+                // These are mostly the kubelet's probes, and no policy can deny them.
+                Ok((Peer::OwnNode(_), _)) if direction == Direction::Ingress => continue,
+                Ok((Peer::UnknownPod, _)) if !self.is_final(observation) => continue,
+                Ok(found) => found,
+                Err(node) => {
+                    let why = format!("node {node} did not identify its pods");
+                    if self.is_final(observation) && observation.record.activity.has_worked() {
+                        self.report_loss(&why, at_ms);
+                    }
+                    self.delay = Some(why);
+                    continue;
+                }
+            };
+            let Observation { protocol, port, record, .. } = observation;
+            let key = FlowKey {
+                subject,
+                direction,
+                protocol: protocol.clone(),
+                port: *port,
+                is_ipv6: own.is_ipv6(),
+                peer,
+            };
+            let is_added = self.add_identity(subject, identity, usage)
+                && match (peer, peer_identity) {
+                    (Peer::Pod(id), Some(it)) => self.add_identity(id, it, usage),
+                    _ => true,
+                }
+                && self.add_record(key, record, usage);
+            if !is_added && record.activity.has_worked() {
+                self.report_loss(
+                    &format!("the history had no room for a flow of {}", identity.workload),
+                    self.updated_ms,
+                );
+            }
+        }
+    }
+
+    /// Returns true if the kernel may forget an event before a later update can attribute it.
+    fn is_final(&self, observation: &Observation) -> bool {
+        observation.idle_since_ms.is_none()
+            && self.updated_ms.saturating_sub(observation.time_ms()) > ELEMENT_TIMEOUT_MS * 2 / 3
+    }
+
+    fn add_identity(&mut self, id: IdentityId, identity: &Identity, usage: &mut Usage) -> bool {
+        if self.identities.contains_key(&id) {
+            return true;
+        }
+        let total = usage.identity_bytes + identity.to_json().len();
+        if total <= MAX_IDENTITY_BYTES {
+            usage.identity_bytes = total;
+            self.identities.insert(id, identity.clone());
+        }
+        total <= MAX_IDENTITY_BYTES
+    }
+
+    fn add_record(&mut self, mut key: FlowKey, record: &Record, usage: &mut Usage) -> bool {
+        let has_worked = record.activity.has_worked();
+        let needs_room =
+            |old: Option<&Record>| old.is_none_or(|it| has_worked && !it.activity.has_worked());
+        if matches!(key.peer, Peer::External(_)) && needs_room(self.records.get(&key)) {
+            let [first, end] = [Peer::External([0; 4].into()), Peer::ManyExternal]
+                .map(|peer| FlowKey { peer, ..key.clone() });
+            if self.records.range(first..end).filter(|(_, it)| it.activity.has_worked()).count()
+                >= MAX_EXTERNAL_PEERS
+            {
+                // Otherwise the SYN of this connection would remain as an unanswered attempt.
+                self.records.remove(&key);
+                key.peer = Peer::ManyExternal;
+            }
+        }
+        if needs_room(self.records.get(&key)) {
+            if record.activity.latest_ms() == 0 || !usage.try_add(&key, has_worked) {
+                return false;
+            }
+            self.has_new_flows |= has_worked;
+        }
+        self.records.entry(key).and_modify(|it| it.add(record)).or_insert_with(|| record.clone());
+        true
+    }
+}
+
+/// Writes the records as a list, because the keys of a JSON object must be strings.
+fn serialize_pairs<S: Serializer>(
+    records: &BTreeMap<FlowKey, Record>,
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    to.collect_seq(records)
+}
+
+fn deserialize_pairs<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<BTreeMap<FlowKey, Record>, D::Error> {
+    Vec::<(FlowKey, Record)>::deserialize(from).map(BTreeMap::from_iter)
+}

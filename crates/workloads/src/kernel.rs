@@ -1,0 +1,185 @@
+//! The nftables tables in which the kernel notes each new connection of a local pod.
+//!
+//! A rule adds the client, the server, the protocol and the server's port to a set, or resets that
+//! element's timeout. The agent only reads the sets, so its work does not grow with the rate of
+//! connections, and it misses none while it restarts.
+
+use std::time::Duration;
+
+use ipnet::IpNet;
+use weft_netlink::codec::{be16, ip};
+use weft_netlink::nft::expr::{REG, Rule};
+use weft_netlink::nft::table::{ChainSpec, SetSpec, Table};
+use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO};
+use weft_netlink::socket::NetlinkError;
+use weft_netlink::uapi::*;
+use weft_policy::nflog::protocol_name;
+use weft_proto::Family;
+use weft_proto::names::POD_GROUP;
+
+use crate::observation::Observation;
+use crate::record::{Activity, Record};
+
+const TABLE: &str = "weft-flows";
+/// How long the kernel remembers a connection.
+pub(crate) const ELEMENT_TIMEOUT_MS: u64 = 120_000;
+/// Chain priority after network policy, and before SNAT.
+const POSTROUTING_PRIORITY: i32 = NF_IP_PRI_NAT_SRC - 20;
+/// Chain priority after the input chain of network policy.
+const INPUT_PRIORITY: i32 = 110;
+
+/// The sets for one class of clients. A flood from outside thus cannot hide the pods' connections.
+struct Sets {
+    /// The first packets of connections.
+    requests: &'static str,
+    /// The TCP connections that the server has accepted.
+    replies: &'static str,
+    capacity: u32,
+}
+
+const INTERNAL: Sets = Sets { requests: "requests", replies: "replies", capacity: 16_384 };
+const EXTERNAL: Sets =
+    Sets { requests: "external-requests", replies: "external-replies", capacity: 2048 };
+
+/// The contents of the sets.
+#[derive(Debug, Default)]
+pub struct KernelFlows {
+    /// One observation for each element.
+    pub observations: Vec<Observation>,
+    /// Why connections may be missing.
+    pub loss: Option<&'static str>,
+}
+
+/// The tables of the IP families in use.
+#[derive(Default)]
+pub struct FlowTables(Vec<(Family, Table)>);
+
+impl FlowTables {
+    /// Installs or repairs the rules, and reads the sets.
+    pub fn read(
+        &mut self,
+        pod_cidrs: &[IpNet],
+        now_ms: impl Fn() -> u64,
+    ) -> Result<KernelFlows, NetlinkError> {
+        let mut flows = KernelFlows::default();
+        for (_, table) in &mut self.0 {
+            if !table.has_all_rules()? {
+                flows.loss = Some("its nftables rules were missing");
+                table.begin_rebuild()?;
+            }
+        }
+        for family in pod_cidrs.iter().map(Family::of_net) {
+            if self.0.iter().all(|(it, _)| *it != family) {
+                let mut table = open_table(family)?;
+                table.begin_rebuild()?;
+                self.0.push((family, table));
+            }
+        }
+        for (family, table) in &mut self.0 {
+            table.set_chains(build_chains(*family, pod_cidrs))?;
+            for Sets { requests, replies, capacity } in [INTERNAL, EXTERNAL] {
+                for set in [requests, replies] {
+                    let elements = table.read_expiring_keys(set)?;
+                    // Expired elements are not listed, but take up room until they are collected.
+                    if elements.len() >= capacity as usize * 9 / 10 {
+                        flows.loss =
+                            Some("there were too many different clients, servers and ports");
+                    }
+                    let oldest_ms = now_ms().saturating_sub(ELEMENT_TIMEOUT_MS);
+                    flows.observations.extend(elements.iter().filter_map(|(key, remaining_ms)| {
+                        decode_element(*family, key, set == replies, oldest_ms + remaining_ms)
+                    }));
+                }
+            }
+        }
+        Ok(flows)
+    }
+}
+
+/// Deletes the tables, and returns whether any existed.
+pub fn remove() -> Result<bool, NetlinkError> {
+    Ok(open_table(Family::V4)?.remove()? | open_table(Family::V6)?.remove()?)
+}
+
+fn open_table(family: Family) -> Result<Table, NetlinkError> {
+    let (ip, timeout) =
+        (if family.is_ipv6() { IPV6 } else { IPV4 }, Duration::from_millis(ELEMENT_TIMEOUT_MS));
+    let sets = [INTERNAL, EXTERNAL].into_iter().flat_map(|it| {
+        [it.requests, it.replies].map(|name| {
+            SetSpec::new(name, &[ip, ip, PROTO, PORT], &[]).dynamic(it.capacity, Some(timeout))
+        })
+    });
+    Table::open(family.af_number(), TABLE, sets.collect())
+}
+
+fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
+    let (rule, from_pod) = (Rule::default, || Rule::default().iif_group(POD_GROUP).goto("pod"));
+    let cidrs = || pod_cidrs.iter().copied().filter(|it| Family::of_net(it) == family);
+    let requests = cidrs().map(|it| rule().source(it).goto(INTERNAL.requests));
+    let replies = cidrs().map(|it| rule().destination(it).goto(INTERNAL.replies));
+    let mut chains = vec![
+        ChainSpec::new("postrouting", [from_pod(), rule().oif_group(POD_GROUP).goto("pod")])
+            .with_hook("filter", NF_INET_POST_ROUTING, POSTROUTING_PRIORITY),
+        ChainSpec::new("input", [from_pod()]).with_hook("filter", NF_INET_LOCAL_IN, INPUT_PRIORITY),
+        ChainSpec::new(
+            "pod",
+            [
+                rule().ct_new().goto("request"),
+                rule().l4proto(IPPROTO_TCP).syn().in_direction(true).goto("reply"),
+            ],
+        ),
+        ChainSpec::new(
+            "request",
+            [rule().tcp_not_syn().verdict(NF_ACCEPT, None)]
+                .into_iter()
+                .chain(requests)
+                .chain([rule().goto(EXTERNAL.requests)]),
+        ),
+        ChainSpec::new("reply", replies.chain([rule().goto(EXTERNAL.replies)])),
+    ];
+    for sets in [INTERNAL, EXTERNAL] {
+        chains.extend([
+            update_chain(family, sets.requests, true),
+            update_chain(family, sets.replies, false),
+        ]);
+    }
+    chains
+}
+
+/// Returns the chain that adds a packet's connection to the set with the same name.
+fn update_chain(family: Family, set: &str, is_from_client: bool) -> ChainSpec {
+    let address_registers = family.address_len() as u32 / 4;
+    let port = REG + 2 * address_registers + 1;
+    let load_key = |rule: Rule| {
+        rule.load_address(is_from_client, family, REG)
+            .load_address(!is_from_client, family, REG + address_registers)
+            .load_l4proto(port - 1)
+            .load_transport_field(if is_from_client { 2 } else { 0 }, 2, port)
+    };
+    let with_port =
+        [IPPROTO_TCP, IPPROTO_UDP, IPPROTO_SCTP].map(|it| load_key(Rule::default().l4proto(it)));
+    let keys = with_port.into_iter().chain([load_key(Rule::default()).mask(port, &[0, 0])]);
+    ChainSpec::new(set, keys.map(|it| it.update_set(set, REG).verdict(NF_ACCEPT, None)))
+}
+
+fn decode_element(family: Family, key: &[u8], is_reply: bool, at_ms: u64) -> Option<Observation> {
+    let (client, rest) = key.split_at_checked(family.address_len())?;
+    let (server, rest) = rest.split_at_checked(family.address_len())?;
+    let (protocol, port) = (*rest.first()?, be16(rest.get(4..)?)?);
+    // When a full set gets room between two rules, the last rule adds the packet without its port.
+    if port == 0 && [IPPROTO_TCP, IPPROTO_UDP, IPPROTO_SCTP].contains(&protocol) {
+        return None;
+    }
+    let activity = if protocol == IPPROTO_TCP && !is_reply {
+        Activity { attempted_ms: at_ms, ..Activity::default() }
+    } else {
+        Activity { allowed_ms: at_ms, ..Activity::default() }
+    };
+    Some(Observation {
+        protocol: protocol_name(protocol),
+        port,
+        record: Record { sample: [ip(client)?, ip(server)?], activity },
+        direction: None,
+        idle_since_ms: None,
+    })
+}
