@@ -297,18 +297,22 @@ impl Engine {
         let results =
             self.tables.each_mut().map(|table| write_table(table, context, &virtual_ips, &egress));
         // A single error is usually a concurrent change, which the next attempt repairs.
-        let previous_error =
-            std::mem::replace(&mut self.kernel_error, results.into_iter().find_map(Result::err));
-        let has_rules = previous_error.is_none() || self.kernel_error.is_none();
+        let failures = self
+            .tables
+            .iter()
+            .zip(&results)
+            .filter(|(_, it)| it.is_err() && self.kernel_error.is_some());
+        let failed_families = Vec::from_iter(failures.map(|(table, _)| table.family));
+        self.kernel_error = results.into_iter().find_map(Result::err);
 
         // Announce only after the rules are in place.
         *lock(&self.outputs.elections) =
-            Some(Arc::new(layer2_requests(context, &virtual_ips, has_rules)));
+            Some(Arc::new(layer2_requests(context, &virtual_ips, &failed_families)));
         let sessions = plan_sessions(
             context,
             &virtual_ips,
             &|key| self.inputs.password(key),
-            has_rules,
+            &failed_families,
             &mut problems,
         );
         let established =

@@ -39,7 +39,8 @@ pub(crate) async fn connect(config: &PeerConfig) -> Result<(TcpStream, IpAddr), 
 }
 
 fn ttl(config: &PeerConfig) -> i32 {
-    if config.multihop || config.is_ibgp() { MAX_TTL } else { 1 }
+    // BFD rules out `multihop`, which is otherwise the way to pass a router's TTL security check.
+    if config.multihop || config.is_ibgp() || config.bfd.is_some() { MAX_TTL } else { 1 }
 }
 
 fn describe_connect_error(config: &PeerConfig, error: &io::Error) -> String {

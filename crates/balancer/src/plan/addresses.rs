@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_layer2::{Priority, Request};
+use weft_proto::Family;
 
 use super::Context;
 use super::frontends::ServiceAddress;
@@ -62,19 +63,20 @@ pub(crate) fn collect_virtual_ips<'a>(
     all
 }
 
-/// Returns this node's part in each election. `has_rules` is false if it cannot forward packets.
+/// Returns this node's part in each election. It cannot forward packets of `failed_families`.
 pub(crate) fn layer2_requests(
     context: Context<'_>,
     all: &VirtualIps<'_>,
-    has_rules: bool,
+    failed_families: &[Family],
 ) -> BTreeMap<IpAddr, Request> {
-    let is_connected = has_rules && !context.cluster.is_in_minority();
+    let is_connected = !context.cluster.is_in_minority();
     let is_cordoned = context.objects.nodes.values().any(|it| it.spec.unschedulable);
     let is_excluded = context.objects.node_labels().contains_key(EXCLUDE_LABEL);
-    let request = |ip: &VirtualIp<'_>| {
+    let request = |address, ip: &VirtualIp<'_>| {
+        let can_forward = is_connected && !failed_families.contains(&Family::of(address));
         let lacks_endpoint = ip.services.iter().any(|it| it.prefers_other_node);
         // Each criterion outweighs all later ones.
-        let criteria = [is_connected, !lacks_endpoint, !is_cordoned, !is_excluded];
+        let criteria = [can_forward, !lacks_endpoint, !is_cordoned, !is_excluded];
         let priority = Priority(criteria.into_iter().fold(1, |bits, it| bits << 1 | u8::from(it)));
         Request {
             priority: if ip.is_node_selected { priority } else { Priority::INELIGIBLE },
@@ -83,6 +85,6 @@ pub(crate) fn layer2_requests(
     };
     all.iter()
         .filter(|(_, it)| it.pool.announces_by(Announcement::Layer2))
-        .map(|(address, it)| (*address, request(it)))
+        .map(|(address, it)| (*address, request(*address, it)))
         .collect()
 }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 use weft_bgp::{Attributes, PeerConfig, Routes};
 use weft_layer2::NodeKey;
+use weft_proto::Family;
 use weft_proto::api::Reason;
 
 use super::Context;
@@ -20,12 +21,12 @@ pub(crate) const PASSWORD_SECRET: &str = "weft-bgp";
 /// The data of [`PASSWORD_SECRET`].
 pub(crate) type Passwords = BTreeMap<String, String>;
 
-/// Returns this node's sessions. `has_rules` is false if the kernel has rejected the forwarding rules.
+/// Returns this node's sessions. The kernel has rejected the forwarding rules of `failed_families`.
 pub(crate) fn plan_sessions(
     context: Context<'_>,
     all: &VirtualIps<'_>,
     find_password: &dyn Fn(&str) -> Result<String, String>,
-    has_rules: bool,
+    failed_families: &[Family],
     problems: &mut Vec<Problem>,
 ) -> Vec<(PeerConfig, Routes)> {
     let Context { cluster, settings, objects, .. } = context;
@@ -50,15 +51,20 @@ pub(crate) fn plan_sessions(
                 continue;
             }
         };
-        let mut routes = virtual_ip_routes(context, all, name, has_rules);
+        let mut routes = virtual_ip_routes(context, all, name, failed_families);
         if router.announce_pod_cidrs {
             routes.extend(cluster.blocks.iter().map(|it| (*it, Attributes::default())));
         }
-        let next_hops = next_hops(context, router.address, underlay);
-        sessions.push((
-            PeerConfig { password, next_hops, ..peer_config(name, router, router_id) },
-            routes,
-        ));
+        let config = PeerConfig { password, ..peer_config(name, router, router_id) };
+        let interface = context.lan.report.interface_for(router.address, &[]);
+        let next_hop = other_family_next_hop(
+            router.address,
+            interface.map_or(&[], |it| &it.addresses),
+            underlay,
+            &cluster.pod_cidrs,
+            config.multihop || config.local_asn == config.peer_asn,
+        );
+        sessions.push((PeerConfig { next_hops: Vec::from_iter(next_hop), ..config }, routes));
     }
     sessions
 }
@@ -67,12 +73,12 @@ fn virtual_ip_routes(
     context: Context<'_>,
     all: &VirtualIps<'_>,
     router: &String,
-    has_rules: bool,
+    failed_families: &[Family],
 ) -> Routes {
     let announced = all.iter().filter(|(address, it)| {
         // Without the rules, the service proxy still serves Services, but replies to an egress IP are lost.
-        let can_serve =
-            it.egress.is_some() && has_rules || it.services.iter().any(|it| it.has_endpoints);
+        let can_serve = it.egress.is_some() && !failed_families.contains(&Family::of(**address))
+            || it.services.iter().any(|it| it.has_endpoints);
         can_serve
             && it.is_node_selected
             && it.pool.announces_to(router)
@@ -91,16 +97,55 @@ fn virtual_ip_routes(
         .collect()
 }
 
-/// Returns this node's address in the family that the router's lacks, preferably on the same link.
-fn next_hops(context: Context<'_>, router: IpAddr, underlay: &[IpAddr]) -> Vec<IpAddr> {
-    let interface = context.lan.report.interface_for(router, &[]);
-    // The oldest IPv6 address is listed last. Newer ones may be temporary.
-    let on_link: Vec<_> =
-        interface.iter().flat_map(|it| &it.addresses).map(IpNet::addr).rev().collect();
-    let mut candidates =
-        underlay.iter().filter(|it| on_link.contains(it)).chain(&on_link).chain(underlay).copied();
-    Vec::from_iter(candidates.find(|it| {
-        it.is_ipv6() != router.is_ipv6()
-            && !matches!(it, IpAddr::V6(it) if it.is_unicast_link_local())
-    }))
+/// Returns the next hop for the IP family that the session with `router` does not use. `link` has
+/// this node's addresses on the router's link. A change of the result resets the session.
+fn other_family_next_hop(
+    router: IpAddr,
+    link: &[IpNet],
+    underlay: &[IpAddr],
+    pod_cidrs: &[IpNet],
+    may_be_off_link: bool,
+) -> Option<IpAddr> {
+    // SLAAC must not disturb the sessions of an IPv4-only cluster.
+    let family = pod_cidrs.iter().map(Family::of_net).find(|it| *it != Family::of(router))?;
+    let mut on_link = Vec::from_iter(link.iter().map(IpNet::addr));
+    // Newer addresses may be temporary. Linux lists them first for IPv6, and last for IPv4.
+    if family.is_ipv6() {
+        on_link.reverse();
+    }
+    let preferred = underlay.iter().filter(|it| on_link.contains(it));
+    preferred.chain(&on_link).chain(underlay.iter().filter(|_| may_be_off_link)).copied().find(
+        |it| {
+            Family::of(*it) == family && !matches!(it, IpAddr::V6(it) if it.is_unicast_link_local())
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_other_next_hop_is_stable_reachable_and_needed() {
+        let cidrs =
+            |text: &str| Vec::<IpNet>::from_iter(text.split(' ').map(|it| it.parse().unwrap()));
+        let (link, dual_stack) =
+            ("192.0.2.11/24 192.0.2.99/24 fd00::99/64 fd00::11/64", "10.32.0.0/12 fd32::/48");
+        for (router, link, pod_cidrs, may_be_off_link, expected) in [
+            ("192.0.2.1", link, "10.32.0.0/12", true, ""),
+            ("192.0.2.1", link, dual_stack, false, "fd00::11"),
+            ("fd00::1", link, dual_stack, false, "192.0.2.11"),
+            ("192.0.2.1", "fe80::1/64", dual_stack, false, ""),
+            ("192.0.2.1", "fe80::1/64", dual_stack, true, "fd77::11"),
+        ] {
+            let found = other_family_next_hop(
+                router.parse().unwrap(),
+                &cidrs(link),
+                &["fd77::11".parse().unwrap()],
+                &cidrs(pod_cidrs),
+                may_be_off_link,
+            );
+            assert_eq!(found, expected.parse().ok(), "{router} on {link}");
+        }
+    }
 }

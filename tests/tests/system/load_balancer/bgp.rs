@@ -27,7 +27,7 @@ fn connections_survive_when_bird_rehashes() -> Result {
     for number in ALL_NODES {
         config += &format!(
             r#"protocol bgp {{ local as 65000; neighbor 172.31.117.1{number} as 4200000001; passive;
-            bfd on; password "secret"; error wait time 1, 2;
+            bfd on; ttl security; password "secret"; error wait time 1, 2;
             ipv4 {{ import all; export none; }}; ipv6 {{ import all; export none; }}; }}"#
         );
     }
