@@ -8,7 +8,12 @@
 //!                        └─► reply to an egress IP: send
 //! ```
 //!
-//! The chosen node's number is kept in the packet's tc priority.
+//! - `resume` handles TCP segments other than SYNs whose connection is not on this node.
+//! - `search` forwards them around the ring of the nodes with endpoints.
+//! - `orphan` drops them if no node has the connection, and later sends a reset.
+//! - `unserved` handles packets that no DNAT rule has matched.
+//!
+//! The tc priority (`skb->priority`) carries the ID of the backend node from chain to chain.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,13 +37,16 @@ use crate::plan::egress::SourceNat;
 const NODE_HASH_SEED: u32 = u32::from_be_bytes(*b"weft");
 const ENDPOINT_HASH_SEED: u32 = NODE_HASH_SEED + 1;
 /// Replaces [`RELAY_MARK`] on a packet whose sender cannot reach the chosen node directly. This node
-/// then treats the packet as if it came from the client.
-const RELAYED_MARK: u32 = RELAY_MARK - 8;
+/// then treats the packet as if it came from the client. It uses a subset of that mark's bits, which
+/// other software leaves free.
+const RELAYED_MARK: u32 = RELAY_MARK & !0x08;
 /// Chain priority before the DNAT of kube-proxy and of weft's service proxy.
 const PRIORITY_BEFORE_PROXIES: i32 = NF_IP_PRI_NAT_DST - 20;
 /// Priority of a NAT chain that sees only packets that no other software has translated.
 const PRIORITY_LAST_DNAT: i32 = 1;
 const ICMP_HEADER_LEN: u32 = 8;
+const DPORT_OFFSET: u32 = 2;
+const ICMP_ID_OFFSET: u32 = 4;
 
 /// The inputs of the rules, other than the frontends.
 pub(crate) struct RuleInputs<'a> {
@@ -53,14 +61,14 @@ pub(crate) struct RuleInputs<'a> {
 /// The headers that identify a packet's connection.
 #[derive(Clone, Copy, PartialEq)]
 enum Headers {
-    Own,
+    Outer,
     /// Those in an ICMP error, which belong to a packet in the opposite direction.
     Quoted,
 }
 
 impl Headers {
     fn chain(self, name: &str) -> String {
-        if self == Self::Own { name.to_owned() } else { format!("{name}-icmp") }
+        if self == Self::Outer { name.to_owned() } else { format!("{name}-icmp") }
     }
 }
 
@@ -98,7 +106,7 @@ impl RuleBuilder<'_> {
         ];
         chains.extend(self.new_connection_chains());
         chains.extend(
-            [Headers::Own, Headers::Quoted].into_iter().flat_map(|it| self.search_chains(it)),
+            [Headers::Outer, Headers::Quoted].into_iter().flat_map(|it| self.search_chains(it)),
         );
         chains.extend(self.send_chains(inputs.mtu));
         chains.extend(self.nat_chains(inputs.overlay));
@@ -112,14 +120,15 @@ impl RuleBuilder<'_> {
             // The service proxy handles clients on this node.
             accept(rule().iif_group(POD_GROUP)),
             accept(rule().iif("lo")),
-            self.is_in(self.load_frontend(rule(), Headers::Own), FRONTENDS).goto("balance"),
+            self.is_in(self.load_frontend(rule(), Headers::Outer), FRONTENDS).goto("balance"),
         ];
         rules.extend(
-            [IPPROTO_TCP, IPPROTO_UDP].map(|it| self.send_egress_reply(rule().l4proto(it), 2)),
+            [IPPROTO_TCP, IPPROTO_UDP]
+                .map(|it| self.send_egress_reply(rule().l4proto(it), DPORT_OFFSET)),
         );
         let (echo_reply, errors) =
             if self.family.is_ipv6() { (129, &[1, 2, 3][..]) } else { (0, &[3, 11][..]) };
-        rules.push(self.send_egress_reply(self.icmp(echo_reply), 4));
+        rules.push(self.send_egress_reply(self.icmp(echo_reply), ICMP_ID_OFFSET));
         rules.extend(errors.iter().map(|it| self.icmp(*it).goto("icmp-error")));
         ChainSpec::new("inbound", rules)
     }
@@ -133,7 +142,7 @@ impl RuleBuilder<'_> {
                     .goto("resume-icmp"),
                 self.send_egress_reply(
                     rule().transport_byte(protocol, self.icmp_protocol()),
-                    ports + 4,
+                    ports + ICMP_ID_OFFSET,
                 ),
                 self.send_egress_reply(rule(), ports),
             ],
@@ -151,14 +160,14 @@ impl RuleBuilder<'_> {
     }
 
     fn new_connection_chains(&self) -> [ChainSpec; 2] {
-        let frontend_in = |set| self.is_in(self.load_frontend(rule(), Headers::Own), set);
-        let node = self.after_flow();
+        let frontend_in = |set| self.is_in(self.load_frontend(rule(), Headers::Outer), set);
+        let node = self.register_after_flow();
         let balance = [
             rule().tcp_not_syn().goto("resume"),
             frontend_in(RESTRICTED).jump("source-ranges"),
             accept(from_other_node()),
-            self.recall_node(rule().l4proto(IPPROTO_UDP), Headers::Own).goto("deliver"),
-            self.load_flow(rule(), Headers::Own).load_priority(node).delete_from_set(
+            self.recall_node(rule().l4proto(IPPROTO_UDP), Headers::Outer).goto("deliver"),
+            self.load_flow(rule(), Headers::Outer).load_priority(node).delete_from_set(
                 FLOWS,
                 REG,
                 Some(node),
@@ -185,7 +194,7 @@ impl RuleBuilder<'_> {
         let recalled = self.recall_node(rule(), headers);
         let resume_rules = [
             from_other_node().goto(&search),
-            if headers == Headers::Own { self.remember_node(recalled) } else { recalled }
+            if headers == Headers::Outer { self.remember_node(recalled) } else { recalled }
                 .goto("send"),
             rule().jump(&choose),
             self.is_for_me().goto(&search),
@@ -194,7 +203,7 @@ impl RuleBuilder<'_> {
         let is_last = self.is_node_in(rule(), headers, SEARCH_ENDS);
         let search_rules = [
             rule().jump(&choose),
-            if headers == Headers::Own { is_last.goto("orphan") } else { discard(is_last) },
+            if headers == Headers::Outer { is_last.goto("orphan") } else { discard(is_last) },
             self.choose_node_by(self.load_frontend(rule(), headers), SUCCESSORS).goto("send"),
             discard(rule()),
         ];
@@ -206,7 +215,7 @@ impl RuleBuilder<'_> {
     }
 
     fn orphan_chain(&self) -> ChainSpec {
-        let flow = |rule| self.load_flow(rule, Headers::Own);
+        let flow = |rule| self.load_flow(rule, Headers::Outer);
         ChainSpec::new(
             "orphan",
             [
@@ -223,8 +232,9 @@ impl RuleBuilder<'_> {
         let load_gateway = |rule: Rule| self.lookup(rule.load_priority(REG), GATEWAYS);
         let (mut rules, mut chains) = (vec![discard(rule().ttl_expires(self.family))], Vec::new());
         if self.family == Family::V4 {
-            // A duplicate gets the DF flag, so a datagram that needs fragmentation is forwarded
-            // instead. It has the node's address as its destination until it has been routed.
+            // `dup` sets DF, so oversized UDP datagrams are routed instead. This rule sets their
+            // destination to the backend node's overlay address, and `restore-destination` restores
+            // the virtual IP in postrouting.
             let udp = || rule().l4proto(IPPROTO_UDP);
             let oversized = udp().needs_fragmentation(mtu.try_into().unwrap_or(u16::MAX));
             rules.push(accept(load_gateway(oversized).store_ipv4_destination().set_priority(0)));
@@ -247,7 +257,7 @@ impl RuleBuilder<'_> {
     fn nat_chains(&self, overlay: &[IpAddr]) -> [ChainSpec; 5] {
         let translate = ENDPOINT_BUCKETS.iter().map(|range| {
             let endpoint =
-                self.lookup(self.load_bucket(Headers::Own, range, ENDPOINT_HASH_SEED), ENDPOINTS);
+                self.lookup(self.load_bucket(Headers::Outer, range, ENDPOINT_HASH_SEED), ENDPOINTS);
             endpoint.dnat(self.family, REG, REG + self.address_registers())
         });
         let own = overlay.iter().find(|it| Family::of(**it) == self.family);
@@ -255,7 +265,7 @@ impl RuleBuilder<'_> {
             own.map(|it| self.icmp(if self.family.is_ipv6() { 128 } else { 8 }).dnat_to(*it));
         let unserved = [accept(rule().destination_local())].into_iter().chain(answer_ping).chain([
             // The service proxy may not have the Service yet.
-            discard(self.is_in(self.load_frontend(rule(), Headers::Own), FRONTENDS)),
+            discard(self.is_in(self.load_frontend(rule(), Headers::Outer), FRONTENDS)),
             // This may be a reply to another node, whose port share this node has not learned yet.
             discard(rule().tcp_not_syn()),
             rule().reject_with_reset(),
@@ -290,12 +300,14 @@ impl RuleBuilder<'_> {
     }
 
     fn source_ranges_chain(&self, prefix_lens: &BTreeSet<u8>) -> ChainSpec {
-        let (first, last) =
-            (self.after_frontend(), self.after_frontend() + self.address_registers());
+        let (first, last) = (
+            self.register_after_frontend(),
+            self.register_after_frontend() + self.address_registers(),
+        );
         let allow = |len: &u8| {
             let prefix = IpNet::new_assert(self.family.unspecified(), *len);
             let key = self
-                .load_frontend(rule(), Headers::Own)
+                .load_frontend(rule(), Headers::Outer)
                 .load_address(true, self.family, first)
                 .mask(first, &octets(prefix.netmask()))
                 .load_address(true, self.family, last)
@@ -311,10 +323,10 @@ impl RuleBuilder<'_> {
     }
 
     fn remember_node(&self, rule: Rule) -> Rule {
-        self.load_flow(rule, Headers::Own).load_priority(self.after_flow()).update_map(
+        self.load_flow(rule, Headers::Outer).load_priority(self.register_after_flow()).update_map(
             FLOWS,
             REG,
-            self.after_flow(),
+            self.register_after_flow(),
             FLOW_TIMEOUT,
         )
     }
@@ -325,7 +337,10 @@ impl RuleBuilder<'_> {
 
     /// Matches if the set has the frontend together with the chosen node.
     fn is_node_in(&self, rule: Rule, headers: Headers, set: &str) -> Rule {
-        self.is_in(self.load_frontend(rule, headers).load_priority(self.after_frontend()), set)
+        self.is_in(
+            self.load_frontend(rule, headers).load_priority(self.register_after_frontend()),
+            set,
+        )
     }
 
     fn is_for_me(&self) -> Rule {
@@ -350,7 +365,7 @@ impl RuleBuilder<'_> {
             (rule.load_address(false, self.family, REG), REG + self.address_registers());
         let (protocol, _, ports) = self.quoted_offsets();
         match headers {
-            Headers::Own => rule.load_l4proto(reg).load_dport(reg + 1),
+            Headers::Outer => rule.load_l4proto(reg).load_dport(reg + 1),
             Headers::Quoted => {
                 rule.load_transport_field(protocol, 1, reg).load_transport_field(ports, 2, reg + 1)
             }
@@ -359,23 +374,26 @@ impl RuleBuilder<'_> {
 
     /// Loads the frontend, and then the client's address and port.
     fn load_flow(&self, rule: Rule, headers: Headers) -> Rule {
-        let (rule, address, port) =
-            (self.load_frontend(rule, headers), self.after_frontend(), self.after_flow() - 1);
+        let (rule, address, port) = (
+            self.load_frontend(rule, headers),
+            self.register_after_frontend(),
+            self.register_after_flow() - 1,
+        );
         let (_, destination, ports) = self.quoted_offsets();
         match headers {
-            Headers::Own => {
+            Headers::Outer => {
                 rule.load_address(true, self.family, address).load_transport_field(0, 2, port)
             }
             Headers::Quoted => rule
                 .load_transport_field(destination, 4 * self.address_registers(), address)
-                .load_transport_field(ports + 2, 2, port),
+                .load_transport_field(ports + DPORT_OFFSET, 2, port),
         }
     }
 
     /// Loads the frontend, and then the bucket of the client's address and port.
     fn load_bucket(&self, headers: Headers, range: &Range<u32>, seed: u32) -> Rule {
         self.load_flow(rule(), headers).hash(
-            self.after_frontend(),
+            self.register_after_frontend(),
             4 * self.address_registers() + 4,
             range,
             seed,
@@ -401,12 +419,12 @@ impl RuleBuilder<'_> {
         u32::from(self.family.bits()) / 32
     }
 
-    fn after_frontend(&self) -> u32 {
+    fn register_after_frontend(&self) -> u32 {
         REG + self.address_registers() + 2
     }
 
-    fn after_flow(&self) -> u32 {
-        self.after_frontend() + self.address_registers() + 1
+    fn register_after_flow(&self) -> u32 {
+        self.register_after_frontend() + self.address_registers() + 1
     }
 }
 

@@ -6,7 +6,8 @@ use std::ops::Range;
 
 use weft_layer2::NodeKey;
 
-/// The numbers of the buckets for one node, for a few nodes, and for many. The rules try each range.
+/// Disjoint ranges of bucket IDs, for hash tables with 1, 128 and 1,024 buckets. A frontend fills one
+/// range. The nftables rules try each range until a lookup matches.
 pub(crate) const NODE_BUCKETS: [Range<u32>; 3] = [0..1, 1..129, 129..1153];
 /// The same for the choice among the endpoints on one node.
 pub(crate) const ENDPOINT_BUCKETS: [Range<u32>; 4] = [0..1, 1..13, 13..133, 133..1153];
@@ -24,7 +25,8 @@ pub(crate) fn select_range(ranges: &[Range<u32>], choices: usize) -> Range<u32> 
 /// Assigns buckets in proportion to the weights, by rendezvous hashing with bounded loads. A change
 /// of one node's weight moves few buckets between the other nodes.
 pub(crate) fn assign_buckets(weights: &BTreeMap<NodeKey, usize>) -> BTreeMap<u32, NodeKey> {
-    // An odd count keeps 32 and 64 nodes from falling back to the smaller range.
+    // 32 and 64 divide 128, so `select_range` would choose the small table for them. `| 1` prevents
+    // that, so that going from 31 to 32 nodes does not rehash every flow.
     let buckets = select_range(&NODE_BUCKETS, weights.len() | 1);
     let total = weights.values().sum::<usize>().max(1);
     let mut pairs: Vec<_> = buckets

@@ -34,7 +34,7 @@ pub(crate) struct SourceNat {
     /// Identifies the EgressIP's pods.
     pub class: u32,
     pub address: IpAddr,
-    /// The high bytes of this node's ports, or `None` if connections must be dropped.
+    /// This node's SNAT ports in blocks of 256 (`port >> 8`), or `None` if connections must be dropped.
     pub port_blocks: Option<RangeInclusive<u8>>,
     pub destinations: Vec<IpNet>,
     pub excluded: Vec<IpNet>,
@@ -68,6 +68,7 @@ pub(crate) fn plan_egress(
 ) -> EgressPlan {
     let policies =
         oldest_first(&context.objects.egress_ips).into_iter().filter_map(|(name, object)| {
+            // An odd number is never `DEFAULT_CLASS`.
             let class = NodeKey::of(name).score(0) as u32 | 1;
             Some(Policy { class, object, spec: context.settings.egress_ips.get(name)? })
         });
@@ -164,7 +165,7 @@ impl EgressPlan {
         let (has_pods, mut errors) = (self.classes.values().any(|it| it == class), Vec::new());
         let updated = update_shares(shares.clone(), spec.max_nodes(), context.cluster, has_pods);
         if has_pods && !updated.contains(me) {
-            errors.push(format!("connections from node {me} are dropped, because its pods run on more than maxNodes nodes"));
+            errors.push(format!("connections from node {me} are dropped, because all port ranges are taken; raise spec.maxNodes"));
         }
         self.share_updates.extend((updated != shares).then(|| (object.metadata.clone(), updated)));
         let blocks = |share| port_blocks(share, spec.max_nodes());
@@ -220,7 +221,8 @@ fn check_address(
         .ok_or("is not on a LAN of the pod's node, and is not announced by BGP")
 }
 
-/// Takes or frees this node's share. If there are enough, every node has one before it needs it.
+/// Takes or frees this node's share. If the cluster has at most `max_nodes` nodes, each takes one
+/// even without selected pods. An empty name marks a free share.
 pub(crate) fn update_shares(
     mut shares: Vec<String>,
     max_nodes: usize,
@@ -233,7 +235,7 @@ pub(crate) fn update_shares(
         shares.iter().position(|it| !cluster.members.contains_key(it)),
     ) {
         (Some(own), _) if !wants_share => shares[own].clear(),
-        // A new share comes first, because an unknown name may be a node that has just joined.
+        // Append before reusing, because an unknown name may be a node that has just joined.
         (None, _) if wants_share && shares.len() < max_nodes => shares.push(cluster.me.clone()),
         (None, Some(free)) if wants_share => shares[free].clone_from(&cluster.me),
         _ => {}

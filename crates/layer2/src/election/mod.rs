@@ -32,7 +32,7 @@ const RESIGN_TICKS: u64 = 20;
 /// The delays between an owner's announcements. The last one repeats.
 const ANNOUNCEMENT_DELAY_TICKS: [u64; 6] = [3, 7, 10, 10, 20, 300];
 /// How long a silent node and an address conflict are remembered.
-const MEMORY_TICKS: u64 = 650;
+const NEIGHBOR_EXPIRY_TICKS: u64 = 650;
 /// Maximum number of probes and announcements per tick. The others are postponed.
 const MAX_MESSAGES_PER_TICK: usize = 200;
 const MAX_NEIGHBORS: usize = 8192;
@@ -42,7 +42,7 @@ const MAX_NEIGHBORS: usize = 8192;
 pub enum Holder {
     /// This node or another node of the cluster.
     Node(NodeKey),
-    /// The kernel of a node whose agent has not been heard.
+    /// A node that answers ARP or NDP probes, but has sent no heartbeat for this address.
     SilentNode(Mac),
     /// Other software on a node of the cluster, such as MetalLB.
     OtherSoftware(NodeKey),
@@ -235,10 +235,11 @@ impl Election {
         }
     }
 
-    /// Advances the time, and returns the messages to send once the kernel has [`Self::owned`].
+    /// Advances the time, and returns the messages to send. The caller must install
+    /// [`Self::owned`] in nftables before it sends them.
     pub(crate) fn tick(&mut self) -> Vec<Outgoing> {
         self.now += 1;
-        self.neighbors.retain(|_, it| self.now < it.heard_at + MEMORY_TICKS);
+        self.neighbors.retain(|_, it| self.now < it.heard_at + NEIGHBOR_EXPIRY_TICKS);
         let mut messages = self.probe();
         self.update_roles();
         messages.extend(self.heartbeat());
@@ -246,7 +247,8 @@ impl Election {
         messages
     }
 
-    /// Counts the silence about each address of other hosts, and returns the probes that are due.
+    /// Increments the ticks since the last response for each address that this node does not own,
+    /// and returns the probes that are due.
     fn probe(&mut self) -> Vec<Outgoing> {
         let (mut probes, mut groups) = (Vec::new(), BTreeSet::new());
         for (&address, entry) in self.entries.iter_mut().filter(|(_, it)| !it.is_owned()) {
@@ -284,7 +286,7 @@ impl Election {
             if is_eligible {
                 entry.eligible_at = now;
             }
-            entry.foreign.take_if(|(_, at)| now > *at + MEMORY_TICKS);
+            entry.foreign.take_if(|(_, at)| now > *at + NEIGHBOR_EXPIRY_TICKS);
             let should_preempt = entry.owner.is_some_and(|owner| {
                 now > owner.claimed_at + self.grace_ticks
                     || owner.agent.is_some_and(|(_, it)| it < entry.priority)
