@@ -1,0 +1,141 @@
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use weft_proto::api::workloads::{Edge, Vertex};
+
+use super::*;
+
+fn parse(query: &str) -> Result<MapQuery, String> {
+    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    MapQuery::parse(&pairs.map(|(name, value)| (name.into(), value.into())).collect::<Vec<_>>())
+}
+
+fn vertex(namespace: &str, name: &str) -> Vertex {
+    Vertex {
+        kind: if namespace.is_empty() { "External" } else { "Deployment" }.into(),
+        namespace: namespace.into(),
+        name: name.into(),
+        labels: [("app".into(), name.into())].into(),
+        replicas: 1,
+    }
+}
+
+fn edge(from: usize, to: usize, port: u16, verdict: Verdict) -> Edge {
+    Edge { from, to, port, verdict, protocol: "tcp".into(), ..Edge::default() }
+}
+
+fn shop() -> WorkloadGraph {
+    let names = [("shop", "web"), ("shop", "db"), ("test", "curl"), ("system", "dns")];
+    WorkloadGraph {
+        vertices: names.map(|(namespace, name)| vertex(namespace, name)).into(),
+        edges: vec![
+            Edge { service: Some("shop/postgres".into()), ..edge(0, 1, 5432, Verdict::Allowed) },
+            edge(2, 1, 5432, Verdict::Denied),
+            edge(0, 3, 53, Verdict::Allowed),
+            edge(2, 3, 53, Verdict::Unanswered),
+        ],
+        ..WorkloadGraph::default()
+    }
+}
+
+/// Returns a graph with cycles, self-loops, duplicate edges and indices that are out of range.
+fn random_graph(rng: &mut StdRng, namespaces: usize, size: usize, edges: usize) -> WorkloadGraph {
+    let mut graph = WorkloadGraph::default();
+    for index in 0..size {
+        let namespace = "n".repeat(rng.random_range(0..=namespaces));
+        graph.vertices.push(vertex(&namespace, &format!("w{index}")));
+    }
+    for _ in 0..edges {
+        let verdict = if rng.random_bool(0.1) { Verdict::Denied } else { Verdict::Allowed };
+        graph.edges.push(Edge {
+            service: rng.random_bool(0.3).then(|| "n/service".into()),
+            ..edge(rng.random_range(0..=size), rng.random_range(0..=size), 80, verdict)
+        });
+    }
+    graph
+}
+
+fn overlap(a: Rect, b: Rect) -> bool {
+    a.x < b.x + b.width && b.x < a.x + a.width && a.y < b.y + b.height && b.y < a.y + a.height
+}
+
+fn assert_readable(view: &MapView) {
+    assert!(view.cards.len() <= cards::MAX_CARDS && view.links.len() <= links::MAX_LINKS);
+    let labels = view.links.iter().map(|link| link.label);
+    let rects: Vec<_> = view.cards.iter().map(|card| card.rect).chain(labels).collect();
+    for (index, &rect) in rects.iter().enumerate() {
+        assert!(rect.x >= 0 && rect.x + rect.width <= view.width);
+        assert!(rect.y >= 0 && rect.y + rect.height <= view.height);
+        assert!(!rects[..index].iter().any(|&other| overlap(rect, other)));
+    }
+    for group in &view.groups {
+        for card in &view.cards {
+            assert_eq!(overlap(group.rect, card.rect), group.namespace == card.vertex.namespace);
+        }
+    }
+}
+
+#[test]
+fn filters_keep_matching_flows_and_their_peers() {
+    for (query, expected) in [
+        ("namespace=", "web>db web>dns curl>db curl>dns"),
+        ("namespace=test", "curl>db curl>dns"),
+        ("label=app=web", "web>db web>dns"),
+        ("label=app,tier", ""),
+        ("search=POSTGRES", "web>db curl>db"),
+        ("focus=Deployment/system/dns", "web>dns curl>dns"),
+        ("port=5432/TCP&verdict=denied", "curl>db"),
+        ("port=udp", ""),
+        ("dns=hide", "web>db curl>db curl>dns"),
+        ("dns=hide&port=53", "web>dns curl>dns"),
+    ] {
+        let view = render(&shop(), &parse(query).unwrap());
+        let name = |card: usize| &view.cards[card].vertex.name;
+        let links = view.links.iter().map(|link| format!("{}>{}", name(link.from), name(link.to)));
+        assert_eq!(links.collect::<Vec<_>>().join(" "), expected, "{query}");
+    }
+}
+
+#[test]
+fn errors_name_the_invalid_parameter() {
+    for query in ["port=65536", "port=80/x", "verdict=ok", "label=a!=b", "dns=1", "color=red"] {
+        assert!(parse(query).unwrap_err().contains(query.split('=').next().unwrap()), "{query}");
+    }
+}
+
+#[test]
+fn a_large_graph_is_collapsed_until_a_namespace_is_chosen() {
+    let graph = random_graph(&mut StdRng::seed_from_u64(0), 25, 500, 5000);
+    let overview = render(&graph, &MapQuery::default());
+    assert_eq!(overview.cards.len(), 26);
+    assert_eq!(overview.cards.iter().map(|card| card.members).sum::<usize>(), 500);
+    let view = render(&graph, &parse("namespace=n").unwrap());
+    assert_eq!(
+        view.cards.iter().filter(|card| card.members == 0).count(),
+        graph.vertices.iter().filter(|vertex| vertex.namespace == "n").count()
+    );
+}
+
+#[test]
+fn the_fallback_grid_is_readable() {
+    let mut view = render(&shop(), &MapQuery::default());
+    layout::arrange_in_grid(&mut view);
+    assert_readable(&view);
+}
+
+#[test]
+fn random_graphs_have_a_readable_and_stable_layout() {
+    let seeds = std::env::var("MAP_SEEDS").map_or(40, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let size = rng.random_range(0..[8, 30, 30, 200][seed as usize % 4]);
+        let (namespaces, edges) = (rng.random_range(0..=size / 2), rng.random_range(0..=size * 4));
+        let graph = random_graph(&mut rng, namespaces, size, edges);
+        let query = parse(["", "namespace=n", "search=w1"][seed as usize % 3]).unwrap();
+        let start = std::time::Instant::now();
+        let view = render(&graph, &query);
+        println!("seed {seed}: {} ms", start.elapsed().as_millis());
+        assert!(view.notes.is_empty(), "{:?}", view.notes);
+        assert_readable(&view);
+        assert!(view == render(&graph, &query), "the layout changed between runs");
+    }
+}
