@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use dagre::graph::{Graph, GraphOptions};
 use dagre::layout::types::LabelPos;
-use dagre::{EdgeLabel, GraphLabel, LayoutOptions, NodeLabel, RankDir};
+use dagre::{EdgeLabel, GraphLabel, LayoutOptions, NodeLabel, Point, RankDir};
 
 use crate::view::{Card, Group, Link, MapView, Rect};
 
@@ -14,6 +14,7 @@ const CARD_HEIGHT: i32 = 50;
 const SERVICE_ROW_HEIGHT: i32 = 22;
 const LABEL_WIDTH: f64 = 64.0;
 const LABEL_HEIGHT: f64 = 28.0;
+const LABEL_SPACING: i32 = 34;
 const MARGIN: i32 = 24;
 const GRID_COLUMNS: i32 = 5;
 
@@ -21,18 +22,41 @@ pub(crate) fn arrange(view: &mut MapView) {
     if view.cards.is_empty() {
         return;
     }
-    if !matches!(catch_unwind(AssertUnwindSafe(|| arrange_in_layers(view))), Ok(Some(()))) {
-        arrange_in_grid(view);
+    // dagre occasionally interleaves namespaces. The map then does without their frames.
+    for with_frames in [true, false] {
+        let result = catch_unwind(AssertUnwindSafe(|| arrange_in_layers(view, with_frames)));
+        if matches!(result, Ok(Some(()))) && is_untangled(view) {
+            return;
+        }
+        view.groups.clear();
     }
+    arrange_in_grid(view);
+}
+
+/// Returns whether no cards or labels overlap, and each frame covers exactly its own cards.
+pub(crate) fn is_untangled(view: &MapView) -> bool {
+    let labels = view.links.iter().map(|link| link.label);
+    let rects: Vec<_> = view.cards.iter().map(|card| card.rect).chain(labels).collect();
+    let is_exact = |Group { namespace, rect }: &Group| {
+        view.cards
+            .iter()
+            .all(|card| overlap(*rect, card.rect) == (*namespace == card.vertex.namespace))
+    };
+    view.groups.iter().all(is_exact)
+        && (0..rects.len()).all(|index| !rects[..index].iter().any(|&it| overlap(it, rects[index])))
+}
+
+fn overlap(a: Rect, b: Rect) -> bool {
+    a.x < b.x + b.width && b.x < a.x + a.width && a.y < b.y + b.height && b.y < a.y + a.height
 }
 
 fn card_height(card: &Card) -> i32 {
     CARD_HEIGHT + if card.services.is_empty() { 0 } else { SERVICE_ROW_HEIGHT }
 }
 
-/// Returns dagre's names of the link's left and right cards.
-fn link_ends(link: &Link) -> [String; 2] {
-    if link.reversed { [link.to, link.from] } else { [link.from, link.to] }.map(card_key)
+/// Returns the indices of the link's left and right cards.
+fn link_ends(link: &Link) -> [usize; 2] {
+    if link.reversed { [link.to, link.from] } else { [link.from, link.to] }
 }
 
 fn card_key(index: usize) -> String {
@@ -46,9 +70,13 @@ fn centered_rect(x: f64, y: f64, width: f64, height: f64) -> Rect {
 }
 
 /// Returns `None` if dagre left anything without a position.
-fn arrange_in_layers(view: &mut MapView) -> Option<()> {
-    let namespaces: BTreeSet<_> =
-        view.cards.iter().map(|card| &card.vertex.namespace).filter(|it| !it.is_empty()).collect();
+fn arrange_in_layers(view: &mut MapView, with_frames: bool) -> Option<()> {
+    let namespaces: BTreeSet<_> = view
+        .cards
+        .iter()
+        .map(|card| &card.vertex.namespace)
+        .filter(|it| with_frames && !it.is_empty())
+        .collect();
     let mut graph =
         Graph::with_options(GraphOptions { directed: true, multigraph: true, compound: true });
     for (index, card) in view.cards.iter().enumerate() {
@@ -61,7 +89,7 @@ fn arrange_in_layers(view: &mut MapView) -> Option<()> {
         }
     }
     for (index, link) in view.links.iter().enumerate() {
-        let [left, right] = link_ends(link);
+        let [left, right] = link_ends(link).map(card_key);
         let label = EdgeLabel {
             width: LABEL_WIDTH,
             height: LABEL_HEIGHT,
@@ -75,7 +103,7 @@ fn arrange_in_layers(view: &mut MapView) -> Option<()> {
         nodesep: 24.0,
         edgesep: 14.0,
         // The frames add ranks of their own.
-        ranksep: if namespaces.is_empty() { 56.0 } else { 32.0 },
+        ranksep: if namespaces.is_empty() { 56.0 } else { 30.0 },
         marginx: MARGIN.into(),
         marginy: MARGIN.into(),
         ..LayoutOptions::default()
@@ -93,17 +121,72 @@ fn arrange_in_layers(view: &mut MapView) -> Option<()> {
         card.rect = rect_of(card_key(index))?;
     }
     for (index, link) in view.links.iter_mut().enumerate() {
-        let [left, right] = link_ends(link);
+        let [left, right] = link_ends(link).map(card_key);
         let edge = graph.edge(&left, &right, Some(&index.to_string()))?;
         link.label = centered_rect(edge.x?, edge.y?, LABEL_WIDTH, LABEL_HEIGHT);
-        link.points = edge.points.iter().map(|point| [point.x as i32, point.y as i32]).collect();
-        if link.reversed {
-            link.points.reverse();
-        }
+        link.points = route_link(link, &edge.points, &view.cards);
     }
     let size = graph.graph_label::<GraphLabel>()?;
     (view.width, view.height) = (size.width as i32, size.height as i32);
+    straighten_labels(view);
+    for link in &mut view.links {
+        fan_out_ends(link, &view.cards);
+    }
     Some(())
+}
+
+/// Returns a link's waypoints from left to right. dagre's own waypoints avoid only the centers of
+/// other cards, so these cross each column horizontally.
+fn route_link(link: &Link, waypoints: &[Point], cards: &[Card]) -> Vec<[i32; 2]> {
+    let [left, right] = link_ends(link).map(|card| cards[card].rect);
+    let mut points =
+        vec![[link.label.x + link.label.width / 2, link.label.y + link.label.height / 2]];
+    for point in waypoints {
+        let (x, y) = (point.x as i32 - CARD_WIDTH / 2, point.y as i32);
+        if left.x < x && x < right.x && cards.iter().any(|card| card.rect.x == x) {
+            points.extend([[x, y], [x + CARD_WIDTH, y]]);
+        }
+    }
+    points.push([left.x + left.width, left.y + left.height / 2]);
+    points.push([right.x, right.y + right.height / 2]);
+    points.sort_unstable();
+    points
+}
+
+/// Moves each label between two columns toward the direct line of its link. dagre may order labels
+/// so that their links cross, which makes a port appear to belong to another server.
+fn straighten_labels(view: &mut MapView) {
+    let mut labels = BTreeSet::new();
+    for (index, link) in view.links.iter().enumerate() {
+        let x = link.label.x + link.label.width / 2;
+        if !view.cards.iter().any(|card| card.rect.x + CARD_WIDTH / 2 == x)
+            && let Some(before) = link.points.windows(3).position(|points| points[1][0] == x)
+        {
+            let y = link.points[before][1].midpoint(link.points[before + 2][1]);
+            labels.insert((x, y, index, before + 1));
+        }
+    }
+    let mut previous = [0, 0];
+    for (x, y, index, waypoint) in labels {
+        let y = if x == previous[0] { y.max(previous[1] + LABEL_SPACING) } else { y };
+        let link = &mut view.links[index];
+        link.label.y = y - link.label.height / 2;
+        link.points[waypoint] = [x, y];
+        view.height = view.height.max(y + MARGIN);
+        previous = [x, y];
+    }
+}
+
+/// Spreads the ends of links along the sides of their cards, and puts the client's end first.
+fn fan_out_ends(link: &mut Link, cards: &[Card]) {
+    for card in link_ends(link) {
+        let spread = cards[card].rect.height / 3;
+        link.points[0][1] += ((link.points[1][1] - link.points[0][1]) / 4).clamp(-spread, spread);
+        link.points.reverse();
+    }
+    if link.reversed {
+        link.points.reverse();
+    }
 }
 
 /// Arranges the cards without links or frames. Their details still list the flows.

@@ -27,7 +27,9 @@ pub fn render(graph: &WorkloadGraph, query: &MapQuery) -> MapView {
     let namespaces: BTreeSet<_> = graph.vertices.iter().map(|vertex| &vertex.namespace).collect();
     let count_flows =
         |verdict| selection.edges.iter().filter(|edge| edge.verdict == verdict).count();
-    let is_workload = |vertex: &&usize| !graph.vertices[**vertex].namespace.is_empty();
+    let is_workload = |vertex: &&usize| {
+        selection.matches[**vertex] && !graph.vertices[**vertex].namespace.is_empty()
+    };
     let mut view = MapView {
         observed_s: graph.observed_s,
         notes: graph.notes.clone(),

@@ -3,9 +3,10 @@
 //! The layout's time and memory grow with the number of links times the columns that each spans,
 //! so both are limited.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use weft_proto::api::workloads::{Edge, WorkloadGraph};
+use weft_proto::api::workloads::{Edge, Verdict, WorkloadGraph};
 
 use crate::cards::{CardContents, index_by_vertex};
 use crate::query::Selection;
@@ -17,7 +18,16 @@ const LAYOUT_BUDGET: usize = 420;
 /// With more than [`MAX_LINKS`], the map is an excerpt that fits the width of a screen.
 const EXCERPT_COLUMNS: usize = 5;
 /// An excerpt has this many links, or more if it needs them to connect every card.
-const EXCERPT_LINKS: usize = 28;
+const EXCERPT_LINKS: usize = 24;
+
+/// The order in which links get a place on the map.
+enum Pass {
+    /// Links with flows that are not allowed or not answered.
+    Problems,
+    /// The most important link of each card that has none yet.
+    Unconnected,
+    Rest,
+}
 
 /// Returns the links to draw, and the number of omitted links.
 pub(crate) fn choose(
@@ -35,8 +45,10 @@ pub(crate) fn choose(
         }
     }
     let candidates: Vec<_> = by_cards.into_iter().collect();
-    let mut ranking: Vec<(_, usize)> =
-        candidates.iter().map(|(_, edges)| priority(edges)).zip(0..).collect();
+    // Ties are broken in a scrambled order, or the first cards would get all the links.
+    let mut ranking: Vec<_> = (candidates.iter().enumerate())
+        .map(|(index, ((from, to), edges))| (priority(edges), (from * 37 + to * 59) % 101, index))
+        .collect();
     let is_excerpt = candidates.len() > MAX_LINKS;
     let (max_links, max_columns) = if is_excerpt {
         ranking.sort_unstable();
@@ -49,12 +61,14 @@ pub(crate) fn choose(
     let mut connected = vec![false; cards.len()];
     let mut links = vec![None; candidates.len()];
     let mut count = 0;
-    // The first pass gives every card its most important link.
-    for first_pass in [true, false] {
-        for &(_, index) in &ranking {
+    for pass in [Pass::Problems, Pass::Unconnected, Pass::Rest] {
+        for &(Reverse((worst, _)), _, index) in &ranking {
             let ((from, to), ref edges) = candidates[index];
-            let wanted =
-                if first_pass { !connected[from] || !connected[to] } else { count < max_links };
+            let wanted = match pass {
+                Pass::Problems => is_excerpt && count < max_links && worst > Some(Verdict::Allowed),
+                Pass::Unconnected => count < MAX_LINKS && !(connected[from] && connected[to]),
+                Pass::Rest => count < max_links,
+            };
             if !wanted || links[index].is_some() {
                 continue;
             }

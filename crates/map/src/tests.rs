@@ -54,24 +54,17 @@ fn random_graph(rng: &mut StdRng, namespaces: usize, size: usize, edges: usize) 
     graph
 }
 
-fn overlap(a: Rect, b: Rect) -> bool {
-    a.x < b.x + b.width && b.x < a.x + a.width && a.y < b.y + b.height && b.y < a.y + a.height
-}
-
 fn assert_readable(view: &MapView) {
     assert!(view.cards.len() <= cards::MAX_CARDS && view.links.len() <= links::MAX_LINKS);
     let labels = view.links.iter().map(|link| link.label);
-    let rects: Vec<_> = view.cards.iter().map(|card| card.rect).chain(labels).collect();
-    for (index, &rect) in rects.iter().enumerate() {
+    for rect in view.cards.iter().map(|card| card.rect).chain(labels) {
         assert!(rect.x >= 0 && rect.x + rect.width <= view.width);
         assert!(rect.y >= 0 && rect.y + rect.height <= view.height);
-        assert!(!rects[..index].iter().any(|&other| overlap(rect, other)));
     }
-    for group in &view.groups {
-        for card in &view.cards {
-            assert_eq!(overlap(group.rect, card.rect), group.namespace == card.vertex.namespace);
-        }
+    for link in &view.links {
+        assert!(link.points.is_sorted_by(|a, b| a[0] != b[0] && (a[0] > b[0]) == link.reversed));
     }
+    assert!(layout::is_untangled(view));
 }
 
 #[test]
@@ -124,7 +117,8 @@ fn the_fallback_grid_is_readable() {
 
 #[test]
 fn random_graphs_have_a_readable_and_stable_layout() {
-    let seeds = std::env::var("MAP_SEEDS").map_or(40, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("MAP_SEEDS").map_or(50, |seeds| seeds.parse().unwrap());
+    let mut without_frames = 0;
     for seed in 0..seeds {
         let mut rng = StdRng::seed_from_u64(seed);
         let size = rng.random_range(0..[8, 30, 30, 200][seed as usize % 4]);
@@ -137,5 +131,9 @@ fn random_graphs_have_a_readable_and_stable_layout() {
         assert!(view.notes.is_empty(), "{:?}", view.notes);
         assert_readable(&view);
         assert!(view == render(&graph, &query), "the layout changed between runs");
+        let has_workloads = view.cards.iter().any(|card| !card.vertex.namespace.is_empty());
+        without_frames += u64::from(has_workloads && view.groups.is_empty());
     }
+    println!("{without_frames} of {seeds} maps have no frames");
+    assert!(without_frames <= seeds / 10);
 }

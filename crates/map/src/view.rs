@@ -20,7 +20,7 @@ pub struct MapView {
     pub namespaces: Vec<String>,
     /// The namespaces in audit mode.
     pub audited_namespaces: Vec<String>,
-    /// Number of workloads that match the filters, or are peers of one that does.
+    /// Number of workloads that match the filters.
     pub workloads: usize,
     /// Number of flows that match the filters.
     pub flows: usize,
