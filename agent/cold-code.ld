@@ -21,7 +21,7 @@ SECTIONS {
         *(.text.*weft_diagnose*)
         /* Off by default */
         *(.text.*weft_services*)
-        *(.text.*weft_workloads* .text.*weft_map*)
+        *(.text.*weft_workloads* .text.*weft_map* .text.*5dagre*)
         *(.text.*weft_balancer* .text.*weft_bgp* .text.*weft_layer2*)
         *(.text.*netgauze* .text.*9wireguard* .text.*12first_packet* .text.*8takeover*)
         *(.text.*core..fmt..Debug*)
@@ -29,6 +29,8 @@ SECTIONS {
         *libweft_balancer*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_services*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_workloads*.rlib:*(.text.*serde* .text.*4sort*)
+        *libweft_map*.rlib:*(.text.*serde* .text.*4sort*)
+        *libdagre*.rlib:*(.text.*4sort* .text.*hashbrown* .text.*5btree*)
         *libweft_lab*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_cli*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_takeover*.rlib:*(.text.*serde* .text.*4sort*)

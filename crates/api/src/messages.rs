@@ -6,6 +6,7 @@ use axum::body::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_cluster::leases::BackendError;
+use weft_map::MapQuery;
 use weft_proto::api::workloads::PolicyCheckRequest;
 
 /// Body of `POST /v1/diagnose`.
@@ -77,7 +78,7 @@ pub enum Scope {
 #[derive(Debug, Clone)]
 pub enum WorkloadQuery {
     /// The workload map.
-    Map(Vec<(String, String)>),
+    Map(MapQuery),
     /// The suggested policies for this namespace.
     Suggest(String),
     /// The flows that policies would deny.

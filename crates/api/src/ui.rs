@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use weft_cluster::leases::BackendError;
 use weft_config::StatusUi;
+use weft_map::MapQuery;
 use weft_proto::api::flows::MAX_FLOWS;
 use weft_status::condition_docs::explanation;
 
@@ -118,7 +119,8 @@ async fn query_observer(observer: &dyn Observer, path: &str, raw: Option<&str>) 
         }
         "/v1/map" => {
             let parameters = Vec::from_iter(form_fields(raw.unwrap_or_default()));
-            observer.workloads(WorkloadQuery::Map(parameters)).await
+            let query = MapQuery::parse(&parameters).map_err(BackendError::BadRequest)?;
+            observer.workloads(WorkloadQuery::Map(query)).await
         }
         "/v1/policy/suggestion" => {
             let missing = || BackendError::BadRequest("namespace: expected a name".to_owned());

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use weft_api::messages::{Document, WorkloadQuery};
 use weft_cluster::leases::BackendError;
 use weft_host::machine;
+use weft_host::panics::catch_panic;
 use weft_mesh::net::PeerNet;
 use weft_overlay::query::other_nodes;
 use weft_policy::explain::Preview;
@@ -30,10 +31,17 @@ const MAP_MAX_AGE_S: u8 = 10;
 pub(super) async fn respond(ui: &WebUi, query: WorkloadQuery) -> Document {
     match query {
         WorkloadQuery::Map(_) if ui.history.is_none() => to_document(&()),
-        WorkloadQuery::Map(parameters) => {
+        WorkloadQuery::Map(query) => {
             let graph = ui.state.graph.get("", Box::pin(build_graph(ui))).await?;
             ui.state.used.notify_one();
-            compute(ui, move || to_document(&(&*graph, parameters))).await
+            compute(ui, move || {
+                let view = catch_panic(|| weft_map::render(&graph, &query));
+                to_document(
+                    &view
+                        .ok_or_else(|| BackendError::Internal("cannot draw the map".to_owned()))?,
+                )
+            })
+            .await
         }
         WorkloadQuery::Suggest(namespace) => {
             let (history, preview) = gather(ui, 0).await?;
