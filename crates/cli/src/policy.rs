@@ -65,7 +65,7 @@ fn run_check(client: &Client, file: Option<&Path>, output: Output) -> Result<u8>
             ),
         )
     } else if result.coverage.complete && result.checked > 0 {
-        (0, format!("OK: the policies allow every flow. Checked {basis}."))
+        (0, format!("OK: the policies deny no flow that is allowed now. Checked {basis}."))
     } else {
         (
             EXIT_UNKNOWN,

@@ -6,11 +6,13 @@ use serde_json::Value;
 use weft_host::text::sanitize;
 use weft_policy::explain::Preview;
 use weft_policy::state::Direction;
+use weft_proto::Family;
 use weft_proto::api::workloads::{DeniedFlow, MAX_POLICY_FILE_BYTES, PolicyCheck};
 
 use crate::cluster::ClusterHistory;
 use crate::history::RETENTION_MS;
-use crate::record::Peer;
+use crate::identity::GENERATED_LABELS;
+use crate::record::{FlowKey, Peer, Record};
 
 /// Evaluates the flows that have worked against the cluster's policies in `preview`, as if the YAML or
 /// JSON `manifest` were applied and no namespace were in audit mode. Fails if the manifest is invalid.
@@ -19,38 +21,75 @@ pub fn check(
     mut preview: Preview,
     manifest: Option<&str>,
 ) -> Result<PolicyCheck, String> {
-    let mut coverage = history.coverage(RETENTION_MS);
-    // Flows that are denied already are not the manifest's doing.
-    let audited = preview.audited_namespaces().to_vec();
-    let flows = Vec::from_iter(history.working_flows().filter(|(key, record)| {
+    let (policies, has_other_objects) =
+        manifest.map(parse_manifest).transpose()?.unwrap_or_default();
+    let flows = Vec::from_iter(
         history
-            .identities
-            .get(&key.subject)
-            .is_some_and(|it| audited.contains(&it.workload.namespace))
-            || history.find_denial(&mut preview, key, record).is_none()
-    }));
-    for object in manifest.map(parse_manifest).transpose()?.unwrap_or_default() {
-        let caveat = preview.add_policy(object)?;
-        coverage.complete &= caveat.is_none();
-        coverage.warnings.extend(caveat);
-    }
-    let (mut checked, mut denied, mut sampled) =
-        (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
-    for (key, record) in flows {
-        let flow = (key.ends().map(|it| history.name(it)), key.format_port());
-        if let Some(rule) = history.find_denial(&mut preview, key, record) {
-            let (latest_ms, _) = denied.entry((flow.clone(), key.direction)).or_insert((0, rule));
-            *latest_ms = record.activity.allowed_ms.max(*latest_ms);
-        } else if key.peer == Peer::ManyExternal {
-            sampled.insert(history.name(Peer::Pod(key.subject)));
-        }
-        checked.insert(flow);
-    }
-    coverage.warnings.extend(
-        sampled
-            .iter()
-            .map(|it| format!("only some of the external peers of {it} were recorded and checked")),
+            .working_flows()
+            .map(|(key, record)| (key, record, history.is_denied_now(&mut preview, key, record))),
     );
+    // `None` stands for a ClusterNetworkPolicy.
+    let mut namespaces =
+        BTreeSet::from_iter(preview.audited_namespaces().iter().cloned().map(Some));
+    namespaces.extend(policies.iter().map(|it| {
+        it["metadata"]["namespace"]
+            .as_str()
+            .filter(|_| it["kind"] == "NetworkPolicy")
+            .map(str::to_owned)
+    }));
+    let is_relevant =
+        |it: &str| namespaces.contains(&None) || namespaces.contains(&Some(it.to_owned()));
+    let (mut doubts, mut warnings) = (BTreeSet::new(), BTreeSet::new());
+    warnings.extend(has_other_objects.then(|| {
+        "the file's other objects were ignored, including any labels that they change".to_owned()
+    }));
+    for policy in policies {
+        let spec = policy["spec"].to_string();
+        doubts.extend(
+            GENERATED_LABELS
+                .iter()
+                .find(|it| spec.contains(**it))
+                .map(|it| format!("selectors with the label {it} cannot be checked")),
+        );
+        doubts.extend(preview.add_policy(policy)?);
+    }
+    let (mut checked, mut denied) = (BTreeSet::new(), BTreeMap::new());
+    for (key, record, was_denied) in flows {
+        let flow = (key.ends().map(|it| history.name(it)), key.format_port());
+        checked.insert(flow.clone());
+        if !is_relevant(history.namespace(key)) {
+            continue;
+        }
+        let describe = |what| format!("{} ({}) {what}", flow.0.join(" -> "), flow.1);
+        match (history.find_denial(&mut preview, key, record), key.peer) {
+            (Some(_), _) if was_denied => {
+                warnings.extend([describe("has worked earlier, but is denied already")])
+            }
+            (Some(rule), _) => {
+                let (latest_ms, _) = denied.entry((flow, key.direction)).or_insert((0, rule));
+                *latest_ms = record.activity.allowed_ms.max(*latest_ms);
+            }
+            (None, Peer::ManyExternal) => {
+                let denial =
+                    history.find_denial(&mut preview, key, &with_arbitrary_peer(key, record));
+                doubts.extend(denial.map(|_| describe("has too many addresses to check them all")));
+            }
+            (None, Peer::OwnNode(address)) => {
+                let denial = history.find_denial(
+                    &mut preview,
+                    &FlowKey { peer: Peer::Node(address), ..key.clone() },
+                    record,
+                );
+                warnings.extend(denial.map(|_| {
+                    describe("is allowed only while the pod runs on the node that it connects to")
+                }));
+            }
+            (None, _) => {}
+        }
+    }
+    let mut coverage = history.coverage(RETENTION_MS, is_relevant);
+    coverage.complete &= doubts.is_empty();
+    coverage.warnings.extend(doubts.into_iter().chain(warnings));
     let denied =
         denied.into_iter().map(|((([from, to], port), direction), (latest_ms, rule))| DeniedFlow {
             from,
@@ -64,13 +103,26 @@ pub fn check(
     Ok(PolicyCheck { coverage, checked: checked.len(), denied: denied.collect() })
 }
 
-/// Returns the network policies in a manifest. Objects that are not policies are ignored.
-fn parse_manifest(text: &str) -> Result<Vec<Value>, String> {
+/// Gives the peer an address that only a rule for all addresses matches.
+fn with_arbitrary_peer(key: &FlowKey, record: &Record) -> Record {
+    let mut record = record.clone();
+    record.sample[usize::from(key.direction == Direction::Egress)] =
+        Family::of(record.sample[0]).unspecified();
+    record
+}
+
+/// Returns the network policies in a manifest, and whether it has other objects too.
+fn parse_manifest(text: &str) -> Result<(Vec<Value>, bool), String> {
     if text.len() > MAX_POLICY_FILE_BYTES {
         return Err(format!("the file has more than {MAX_POLICY_FILE_BYTES} bytes"));
     }
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).map_err(|error| {
-        format!("invalid YAML: {}", sanitize(error.to_string().lines().next().unwrap_or_default()))
+        format!(
+            "invalid YAML: {}",
+            sanitize(
+                error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")
+            )
+        )
     })?;
     let objects =
         documents.into_iter().flat_map(|mut it| match it.get_mut("items").map(Value::take) {
@@ -81,9 +133,10 @@ fn parse_manifest(text: &str) -> Result<Vec<Value>, String> {
     let is_policy = |it: &Value| {
         it["kind"].as_str().is_none_or(|kind| kind.to_ascii_lowercase().contains("networkpolic"))
     };
-    let policies = Vec::from_iter(objects.filter(|it| !it.is_null()).filter(is_policy));
+    let (policies, others): (Vec<_>, Vec<_>) =
+        objects.filter(|it| !it.is_null()).partition(is_policy);
     if policies.is_empty() {
         return Err("the file has no NetworkPolicy or ClusterNetworkPolicy".to_owned());
     }
-    Ok(policies)
+    Ok((policies, !others.is_empty()))
 }

@@ -33,6 +33,8 @@ pub struct ClusterHistory {
     missing: BTreeSet<String>,
     /// The age and the description of each node's last loss.
     losses: BTreeSet<(u64, String)>,
+    /// The namespaces with flows for which a node had no room.
+    overflows: BTreeSet<String>,
 }
 
 impl ClusterHistory {
@@ -55,7 +57,9 @@ impl ClusterHistory {
         self.observed_ms =
             Some(age(history.started_ms).min(self.observed_ms.unwrap_or(RETENTION_MS)));
         self.missing.extend(
-            history.delay.map(|why| format!("recent flows of node {node} are missing: {why}")),
+            history
+                .stale_reason
+                .map(|why| format!("recent flows of node {node} are missing: {why}")),
         );
         self.losses.extend(history.loss.map(|(at_ms, why)| {
             (
@@ -64,6 +68,7 @@ impl ClusterHistory {
             )
         }));
         self.identities.extend(history.identities);
+        self.overflows.extend(history.overflows.into_keys());
         for (id, count) in history.replicas {
             self.replicas
                 .entry(id)
@@ -82,15 +87,87 @@ impl ClusterHistory {
         }
     }
 
-    /// Describes how complete the last `period_ms` of the history are.
-    pub(crate) fn coverage(&self, period_ms: u64) -> Coverage {
-        let observed_ms = self.observed_ms.unwrap_or(0);
-        let losses = || self.losses.iter().filter(|(age, _)| *age <= observed_ms.min(period_ms));
-        Coverage {
-            observed_s: observed_ms / 1000,
-            complete: self.missing.is_empty() && losses().all(|(age, _)| *age > ELEMENT_TIMEOUT_MS),
-            warnings: self.missing.iter().chain(losses().map(|(_, it)| it)).cloned().collect(),
+    /// Call this after all nodes have been added.
+    pub fn finish(mut self) -> Self {
+        let successors = self.find_successors();
+        let current = |id| successors.get(&id).copied().unwrap_or(id);
+        for (mut key, record) in std::mem::take(&mut self.records) {
+            key.subject = current(key.subject);
+            if let Peer::Pod(id) = &mut key.peer {
+                *id = current(*id);
+            }
+            self.records.entry(key).and_modify(|it| it.add(&record)).or_insert(record);
         }
+        self.identities.retain(|id, _| !successors.contains_key(id));
+
+        // The node at the other end of a flow may have left the cluster, with its record.
+        let mirrors = self.working_flows().filter_map(|(key, record)| {
+            let Peer::Pod(subject) = key.peer else { return None };
+            let direction = if key.direction == Direction::Egress {
+                Direction::Ingress
+            } else {
+                Direction::Egress
+            };
+            let mirror =
+                FlowKey { subject, direction, peer: Peer::Pod(key.subject), ..key.clone() };
+            (!self.records.contains_key(&mirror)).then(|| (mirror, record.clone()))
+        });
+        self.records.extend(Vec::from_iter(mirrors));
+        self
+    }
+
+    /// Maps the identities from earlier versions of a pod template to that of its newest version, whose
+    /// pods will make the same connections.
+    fn find_successors(&self) -> BTreeMap<IdentityId, IdentityId> {
+        let mut last_seen_ms = BTreeMap::<_, u64>::new();
+        for (key, record) in &self.records {
+            let latest = last_seen_ms.entry(key.subject).or_default();
+            *latest = record.activity.latest_ms().max(*latest);
+        }
+        let templated = self.identities.iter().filter(|(_, it)| {
+            ["Deployment", "DaemonSet", "CronJob"].contains(&it.workload.kind.as_str())
+        });
+        let by_age = BTreeSet::from_iter(templated.map(|(id, it)| {
+            (self.replicas.contains_key(id), last_seen_ms.get(id), *id, &it.workload)
+        }));
+        let mut newest = BTreeMap::new();
+        let replaced = by_age.into_iter().rev().filter_map(|(is_running, _, id, workload)| {
+            let successor = *newest.entry(workload).or_insert(id);
+            (!is_running && successor != id).then_some((id, successor))
+        });
+        replaced.collect()
+    }
+
+    /// Describes how complete the last `period_ms` of the history are for the relevant namespaces.
+    pub(crate) fn coverage(&self, period_ms: u64, is_relevant: impl Fn(&str) -> bool) -> Coverage {
+        let overflows = self
+            .overflows
+            .iter()
+            .filter(|it| is_relevant(it))
+            .map(|it| format!("the history had no room for some flows of the namespace {it}"));
+        let mut warnings = Vec::from_iter(self.missing.iter().cloned().chain(overflows));
+        // Every reboot leaves a gap, so an old one is only a warning.
+        let complete =
+            warnings.is_empty() && self.losses.iter().all(|(age, _)| *age > ELEMENT_TIMEOUT_MS);
+        warnings.extend(
+            self.losses.iter().filter(|(age, _)| *age <= period_ms).map(|(_, it)| it.clone()),
+        );
+        Coverage { observed_s: self.observed_ms.unwrap_or(0) / 1000, complete, warnings }
+    }
+
+    pub(crate) fn namespace(&self, key: &FlowKey) -> &str {
+        self.identities.get(&key.subject).map_or("", |it| &it.workload.namespace)
+    }
+
+    /// Returns true if the cluster's enforced policies in `preview` deny a flow.
+    pub(crate) fn is_denied_now(
+        &self,
+        preview: &mut Preview,
+        key: &FlowKey,
+        record: &Record,
+    ) -> bool {
+        !preview.audited_namespaces().iter().any(|it| it == self.namespace(key))
+            && self.find_denial(preview, key, record).is_some()
     }
 
     pub(crate) fn identity(&self, peer: Peer) -> Option<&Identity> {

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::{Identity, IdentityId};
 
+/// How long a new pod's labels may take to arrive.
+const LABEL_TIMEOUT_MS: u64 = 10_000;
 const DELETED_POD_TTL_MS: u64 = 5 * 60_000;
 /// Allows for the error in the times that other nodes report.
 const CLOCK_TOLERANCE_MS: u64 = 250;
@@ -85,6 +87,15 @@ impl Directory {
     /// Relates the times in another node's directory, which it has just updated, to this node's clock.
     pub fn received_at(self, now_ms: u64) -> Self {
         Self { clock_offset_ms: self.updated_ms.wrapping_sub(now_ms) as i64, ..self }
+    }
+
+    /// Returns true if a pod has just got its address, and its labels are still on their way.
+    pub fn awaits_labels(&self) -> bool {
+        self.assignments.values().flatten().any(|it| {
+            it.identity.is_none()
+                && it.end_ms.is_none()
+                && self.updated_ms.abs_diff(it.start_ms) < LABEL_TIMEOUT_MS
+        })
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {

@@ -46,9 +46,9 @@ pub fn build(
             Direction::Egress => edge.egress.add(&record.activity),
             Direction::Ingress => edge.ingress.add(&record.activity),
         }
-        let subject = history.identities.get(&key.subject);
+
         if edge.audited_by.is_none()
-            && subject.is_some_and(|it| audited_namespaces.contains(&it.workload.namespace))
+            && audited_namespaces.iter().any(|it| it == history.namespace(key))
         {
             edge.audited_by = history.find_denial(&mut preview, key, record);
         }
@@ -79,7 +79,7 @@ pub fn build(
             idle_s: history.now_ms.saturating_sub(activity.latest_ms()) / 1000,
         }
     });
-    let (edges, coverage) = (edges.collect(), history.coverage(HOUR_MS));
+    let (edges, coverage) = (edges.collect(), history.coverage(HOUR_MS, |_| true));
     WorkloadGraph {
         observed_s: coverage.observed_s,
         audited_namespaces,

@@ -57,9 +57,11 @@ pub struct History {
     pub(crate) started_ms: u64,
     pub(crate) updated_ms: u64,
     /// Why the latest flows are missing. A later update can still add them.
-    pub delay: Option<String>,
+    pub stale_reason: Option<String>,
     /// When and why flows were last lost.
     pub(crate) loss: Option<(u64, String)>,
+    /// When there was last no room for a flow that has worked, by namespace.
+    pub(crate) overflows: BTreeMap<String, u64>,
     pub(crate) identities: BTreeMap<IdentityId, Identity>,
     /// The number of running pods with each identity.
     pub(crate) replicas: BTreeMap<IdentityId, u32>,
@@ -83,8 +85,9 @@ impl History {
         } else if now_ms.saturating_sub(self.updated_ms) > ELEMENT_TIMEOUT_MS {
             self.report_loss("the agent was not recording", now_ms);
         }
-        (self.updated_ms, self.delay, self.replicas) =
+        (self.updated_ms, self.stale_reason, self.replicas) =
             (now_ms, None, resolver.local.replicas.clone());
+        self.overflows.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) <= RETENTION_MS);
         let mut usage = self.expire();
         for observation in observations {
             self.add_observation(observation, resolver, &mut usage);
@@ -133,14 +136,22 @@ impl History {
             let (peer, peer_identity) = match resolver.resolve(other, at_ms) {
                 // These are mostly the kubelet's probes, and no policy can deny them.
                 Ok((Peer::OwnNode(_), _)) if direction == Direction::Ingress => continue,
-                Ok((Peer::UnknownPod, _)) if !self.is_final(observation) => continue,
+                Ok((Peer::UnknownPod, _))
+                    if observation.opened_ms.is_some() || resolver.may_resolve_later(other) =>
+                {
+                    continue;
+                }
                 Ok(found) => found,
                 Err(node) => {
                     let why = format!("node {node} did not identify its pods");
-                    if self.is_final(observation) && observation.record.activity.has_worked() {
+                    // While the setting is rolled out, other nodes have no directory yet.
+                    if at_ms.saturating_sub(self.started_ms) > HOUR_MS
+                        && self.expires_soon(observation)
+                        && observation.record.activity.has_worked()
+                    {
                         self.report_loss(&why, at_ms);
                     }
-                    self.delay = Some(why);
+                    self.stale_reason = Some(why);
                     continue;
                 }
             };
@@ -160,17 +171,14 @@ impl History {
                 }
                 && self.add_record(key, record, usage);
             if !is_added && record.activity.has_worked() {
-                self.report_loss(
-                    &format!("the history had no room for a flow of {}", identity.workload),
-                    self.updated_ms,
-                );
+                self.overflows.insert(identity.workload.namespace.clone(), self.updated_ms);
             }
         }
     }
 
     /// Returns true if the kernel may forget an event before a later update can attribute it.
-    fn is_final(&self, observation: &Observation) -> bool {
-        observation.idle_since_ms.is_none()
+    fn expires_soon(&self, observation: &Observation) -> bool {
+        observation.opened_ms.is_none()
             && self.updated_ms.saturating_sub(observation.time_ms()) > ELEMENT_TIMEOUT_MS * 2 / 3
     }
 

@@ -10,7 +10,7 @@ use weft_policy::objects::{NamedPort, Phase, Pod, PodRef, Timestamp};
 use weft_policy::state::Protocol;
 
 /// Labels whose value changes with every rollout or run.
-const GENERATED_LABELS: [&str; 7] = [
+pub(crate) const GENERATED_LABELS: [&str; 7] = [
     "batch.kubernetes.io/controller-uid",
     "batch.kubernetes.io/job-completion-index",
     "controller-revision-hash",
@@ -64,7 +64,7 @@ impl Identity {
         let (kind, name) = infer_workload(pod);
         let labels = pod.labels.iter().map(|(key, value)| {
             let is_generated = GENERATED_LABELS.contains(&&**key)
-                || kind == "CronJob" && JOB_NAME_LABELS.contains(&&**key);
+                || JOB_NAME_LABELS.contains(&&**key) && **value != *name;
             (key.to_string(), if is_generated { GENERATED_VALUE } else { value }.to_owned())
         });
         let ports = pod
@@ -124,12 +124,13 @@ fn infer_workload(pod: &Pod) -> (&'static str, &str) {
     let prefix =
         name.get(..name.len().saturating_sub(RANDOM_SUFFIX_LEN)).filter(|it| !it.is_empty());
     let prefix = prefix.unwrap_or(name).trim_end_matches('-');
+    let application = APPLICATION_LABELS.into_iter().find_map(label).filter(|it| !it.is_empty());
     if let Some(job) = JOB_NAME_LABELS.into_iter().find_map(label) {
         // A CronJob appends the scheduled time, in minutes since 1970 (in seconds before 1.21).
         let is_time = |text: &str| text.len() >= 8 && text.parse::<u64>().is_ok();
         job.rsplit_once('-')
             .filter(|(_, it)| is_time(it))
-            .map_or(("Job", job), |(it, _)| ("CronJob", it))
+            .map_or(("Job", application.unwrap_or(job)), |(it, _)| ("CronJob", it))
     } else if let Some(hash) = label("pod-template-hash").or(label("rollouts-pod-template-hash")) {
         // A long name is truncated, possibly within the hash.
         let parts = prefix.rsplit_once('-').filter(|(_, it)| hash.starts_with(it));
@@ -139,13 +140,6 @@ fn infer_workload(pod: &Pod) -> (&'static str, &str) {
     } else if label("pod-template-generation").is_some() {
         ("DaemonSet", prefix)
     } else {
-        (
-            "Pod",
-            APPLICATION_LABELS
-                .into_iter()
-                .find_map(label)
-                .filter(|it| !it.is_empty())
-                .unwrap_or(name),
-        )
+        ("Pod", application.unwrap_or(name))
     }
 }

@@ -29,6 +29,7 @@ const POSTROUTING_PRIORITY: i32 = NF_IP_PRI_NAT_SRC - 20;
 const INPUT_PRIORITY: i32 = 110;
 
 /// The sets for one class of clients. A flood from outside thus cannot hide the pods' connections.
+#[derive(PartialEq)]
 struct Sets {
     /// The first packets of connections.
     requests: &'static str,
@@ -40,6 +41,10 @@ struct Sets {
 const INTERNAL: Sets = Sets { requests: "requests", replies: "replies", capacity: 16_384 };
 const EXTERNAL: Sets =
     Sets { requests: "external-requests", replies: "external-replies", capacity: 2048 };
+
+/// Used while the external sets are full. Its elements have the unspecified address as their client.
+const OVERFLOW: Sets =
+    Sets { requests: "overflow-requests", replies: "overflow-replies", capacity: 2048 };
 
 /// The contents of the sets.
 #[derive(Debug, Default)]
@@ -77,11 +82,11 @@ impl FlowTables {
         }
         for (family, table) in &mut self.0 {
             table.set_chains(build_chains(*family, pod_cidrs))?;
-            for Sets { requests, replies, capacity } in [INTERNAL, EXTERNAL] {
+            for sets @ Sets { requests, replies, capacity } in [INTERNAL, EXTERNAL, OVERFLOW] {
                 for set in [requests, replies] {
                     let elements = table.read_expiring_keys(set)?;
                     // Expired elements are not listed, but take up room until they are collected.
-                    if elements.len() >= capacity as usize * 9 / 10 {
+                    if sets != EXTERNAL && elements.len() >= capacity as usize * 9 / 10 {
                         flows.loss =
                             Some("there were too many different clients, servers and ports");
                     }
@@ -104,7 +109,7 @@ pub fn remove() -> Result<bool, NetlinkError> {
 fn open_table(family: Family) -> Result<Table, NetlinkError> {
     let (ip, timeout) =
         (if family.is_ipv6() { IPV6 } else { IPV4 }, Duration::from_millis(ELEMENT_TIMEOUT_MS));
-    let sets = [INTERNAL, EXTERNAL].into_iter().flat_map(|it| {
+    let sets = [INTERNAL, EXTERNAL, OVERFLOW].into_iter().flat_map(|it| {
         [it.requests, it.replies].map(|name| {
             SetSpec::new(name, &[ip, ip, PROTO, PORT], &[]).dynamic(it.capacity, Some(timeout))
         })
@@ -137,29 +142,31 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
         ),
         ChainSpec::new("reply", replies.chain([rule().goto(EXTERNAL.replies)])),
     ];
-    for sets in [INTERNAL, EXTERNAL] {
-        chains.extend([
-            update_chain(family, sets.requests, true),
-            update_chain(family, sets.replies, false),
-        ]);
+    for sets in [INTERNAL, EXTERNAL, OVERFLOW] {
+        chains.extend([update_chain(family, &sets, true), update_chain(family, &sets, false)]);
     }
     chains
 }
 
 /// Returns the chain that adds a packet's connection to the set with the same name.
-fn update_chain(family: Family, set: &str, is_from_client: bool) -> ChainSpec {
+fn update_chain(family: Family, sets: &Sets, is_from_client: bool) -> ChainSpec {
+    let [set, overflow] =
+        [sets, &OVERFLOW].map(|it| if is_from_client { it.requests } else { it.replies });
     let address_registers = family.address_len() as u32 / 4;
     let port = REG + 2 * address_registers + 1;
     let load_key = |rule: Rule| {
-        rule.load_address(is_from_client, family, REG)
-            .load_address(!is_from_client, family, REG + address_registers)
+        let rule = rule.load_address(is_from_client, family, REG);
+        let rule =
+            if *sets == OVERFLOW { rule.mask(REG, &vec![0; family.address_len()]) } else { rule };
+        rule.load_address(!is_from_client, family, REG + address_registers)
             .load_l4proto(port - 1)
             .load_transport_field(if is_from_client { 2 } else { 0 }, 2, port)
     };
     let with_port =
         [IPPROTO_TCP, IPPROTO_UDP, IPPROTO_SCTP].map(|it| load_key(Rule::default().l4proto(it)));
     let keys = with_port.into_iter().chain([load_key(Rule::default()).mask(port, &[0, 0])]);
-    ChainSpec::new(set, keys.map(|it| it.update_set(set, REG).verdict(NF_ACCEPT, None)))
+    let updates = keys.map(|it| it.update_set(set, REG).verdict(NF_ACCEPT, None));
+    ChainSpec::new(set, updates.chain((*sets == EXTERNAL).then(|| Rule::default().goto(overflow))))
 }
 
 fn decode_element(family: Family, key: &[u8], is_reply: bool, at_ms: u64) -> Option<Observation> {
@@ -180,6 +187,6 @@ fn decode_element(family: Family, key: &[u8], is_reply: bool, at_ms: u64) -> Opt
         port,
         record: Record { sample: [ip(client)?, ip(server)?], activity },
         direction: None,
-        idle_since_ms: None,
+        opened_ms: None,
     })
 }

@@ -22,13 +22,13 @@ pub struct Observation {
     /// For a denial, the only direction to which it applies.
     pub(crate) direction: Option<Direction>,
     /// When an idle connection was opened. Its conntrack entry may have outlived one of its pods.
-    pub(crate) idle_since_ms: Option<u64>,
+    pub(crate) opened_ms: Option<u64>,
 }
 
 impl Observation {
     /// Converts a denied flow, or a flow from conntrack that has had a reply.
     pub fn from_flow(flow: &Flow, now_ms: u64) -> Option<Self> {
-        let (mut activity, mut direction, mut idle_since_ms) = (Activity::default(), None, None);
+        let (mut activity, mut direction, mut opened_ms) = (Activity::default(), None, None);
         if let Some(denial) = &flow.refused {
             activity.denied_ms = now_ms.saturating_sub(denial.ago_s * 1000);
             activity.denied_by = Some(denial.rule.chars().take(MAX_RULE_LEN).collect());
@@ -45,7 +45,7 @@ impl Observation {
             }
             activity.service = flow.service.as_ref().and_then(|it| it.address);
             activity.bytes_per_second = flow.bytes_per_second.iter().sum::<f64>() as u64;
-            idle_since_ms = (!is_active).then(|| flow.latest_ms.unwrap_or(now_ms));
+            opened_ms = (!is_active).then(|| flow.latest_ms.unwrap_or(now_ms));
         } else {
             return None;
         }
@@ -54,7 +54,7 @@ impl Observation {
             port: flow.to.port.unwrap_or(0),
             record: Record { sample: [flow.from.address?, flow.to.address?], activity },
             direction,
-            idle_since_ms,
+            opened_ms,
         })
     }
 
@@ -65,7 +65,7 @@ impl Observation {
 
     /// Returns a time at which the addresses belonged to the ends of these connections.
     pub(crate) fn time_ms(&self) -> u64 {
-        self.idle_since_ms.unwrap_or(self.record.activity.latest_ms())
+        self.opened_ms.unwrap_or(self.record.activity.latest_ms())
     }
 }
 
@@ -87,12 +87,15 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// Returns what had an address at a time, or the name of the node that has not told.
+    /// Returns what had an address at a time, or the name of the node that did not respond.
     pub(crate) fn resolve(
         &self,
         address: IpAddr,
         at_ms: u64,
     ) -> Result<(Peer, Option<&Identity>), &str> {
+        if address.is_unspecified() {
+            return Ok((Peer::ManyExternal, None));
+        }
         if self.own_addresses.contains(&address) {
             return Ok((Peer::OwnNode(address), None));
         }
@@ -110,6 +113,15 @@ impl Resolver {
             }
             None => (Peer::External(address), None),
         })
+    }
+
+    /// Returns true if an unidentified address may belong to a pod whose labels are about to arrive.
+    pub(crate) fn may_resolve_later(&self, address: IpAddr) -> bool {
+        self.owners
+            .get(&address)
+            .and_then(|it| self.remote.get(it))
+            .unwrap_or(&self.local)
+            .awaits_labels()
     }
 
     pub(crate) fn is_local_pod(&self, address: IpAddr) -> bool {

@@ -122,7 +122,7 @@ pub(crate) struct Record {
 impl Record {
     pub(crate) fn add(&mut self, other: &Self) {
         // A hairpin connection is a bad sample, because NetworkPolicy does not apply to it.
-        if other.sample[0] != other.sample[1] {
+        if other.sample[0] != other.sample[1] && !other.sample[0].is_unspecified() {
             self.sample = other.sample;
         }
         self.activity.add(&other.activity);

@@ -43,7 +43,7 @@ fn connection(client: IpAddr, server: IpAddr, port: u16) -> Observation {
         sample: [client, server],
         activity: Activity { allowed_ms: NOW_MS, ..Activity::default() },
     };
-    Observation { protocol: "tcp".to_owned(), port, record, direction: None, idle_since_ms: None }
+    Observation { protocol: "tcp".to_owned(), port, record, direction: None, opened_ms: None }
 }
 
 fn resolver(pods: &[Identity]) -> Resolver {
@@ -63,7 +63,7 @@ fn record(resolver: &Resolver, observations: &[Observation]) -> ClusterHistory {
     );
     history.update(observations, resolver, NOW_MS);
     cluster.add("n1", Ok(serde_json::from_slice(&serde_json::to_vec(&history).unwrap()).unwrap()));
-    cluster
+    cluster.finish()
 }
 
 fn preview() -> Preview {
@@ -87,6 +87,7 @@ fn workloads_are_inferred_and_keep_their_identity_in_a_rollout() {
         ("logs-x2k4q", "pod-template-generation=3", "DaemonSet", "logs"),
         ("backup-29974680-x2k4q", "job-name=backup-29974680", "CronJob", "backup"),
         ("migrate-2-x2k4q", "job-name=migrate-2", "Job", "migrate-2"),
+        ("migrate-41-x2k4q", "job-name=migrate-41 app=migrate", "Job", "migrate"),
         ("runner-x2k4q", "app=runner", "Pod", "runner"),
         ("x", "pod-template-hash=", "Deployment", "x"),
     ] {
@@ -172,18 +173,23 @@ fn a_scan_does_not_displace_other_flows_and_lost_flows_are_reported() {
     let other = vec![connection(pod_ip(1), pod_ip(2), 80)];
     let cluster = record(&resolver, &[scan.clone(), other.clone()].concat());
     assert_eq!(cluster.working_flows().count(), WORKING_FLOWS.per_subject + 2);
-    assert!(!cluster.coverage(RETENTION_MS).complete);
+    assert_eq!(
+        ["shop", "other"].map(|name| cluster.coverage(RETENTION_MS, |it| it == name).complete),
+        [false, true]
+    );
 
     let mut unanswered = scan;
     for it in &mut unanswered {
         it.record.activity = Activity { attempted_ms: NOW_MS, ..Activity::default() };
     }
     let cluster = record(&resolver, &[unanswered, other.clone()].concat());
-    assert!(cluster.working_flows().count() == 2 && cluster.coverage(RETENTION_MS).complete);
+    assert!(
+        cluster.working_flows().count() == 2 && cluster.coverage(RETENTION_MS, |_| true).complete
+    );
 
     resolver.owners.insert(pod_ip(2), "n2".to_owned());
     assert!(
-        record(&resolver, &other).coverage(RETENTION_MS).warnings[0]
+        record(&resolver, &other).coverage(RETENTION_MS, |_| true).warnings[0]
             .contains("n2 did not identify")
     );
 }
@@ -227,4 +233,59 @@ fn manifests_are_read_as_kubectl_reads_them_or_rejected() {
     ] {
         assert!(run(&text).is_err_and(|it| it.contains(error)), "{error}: {:?}", run(&text));
     }
+}
+
+fn policy(spec: &Value) -> Value {
+    json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "p", "namespace": "shop"}, "spec": spec})
+}
+
+#[test]
+fn flows_outlive_the_clients_node_and_its_old_labels() {
+    let [old, new] = ["app=old pod-template-hash=aa", "app=new pod-template-hash=aa"]
+        .map(|it| identity("web-aa-11111", it));
+    let (mut resolver, mut removed) =
+        (resolver(&[identity("db", "app=db"), new]), Directory::default());
+    removed.update(vec![running(9, 0, &old)], NOW_MS);
+    resolver.owners.insert(pod_ip(9), "n2".to_owned());
+    resolver.remote.insert("n2".to_owned(), removed);
+    let yaml =
+        suggest(&record(&resolver, &[connection(pod_ip(9), pod_ip(0), 80)]), preview(), "shop")
+            .unwrap()
+            .yaml;
+    assert!(
+        yaml.matches("app: new").count() == 2 && yaml.matches("port: 80").count() == 2,
+        "{yaml}"
+    );
+}
+
+#[test]
+fn a_suggestion_does_not_restore_revoked_access() {
+    let history = record(
+        &resolver(&["app=a", "app=b"].map(|it| identity("p", it))),
+        &[connection(pod_ip(0), pod_ip(1), 80)],
+    );
+    let mut preview = preview();
+    preview.add_policy(policy(&json!({}))).unwrap();
+    let PolicySuggestion { coverage, yaml } = suggest(&history, preview, "shop").unwrap();
+    assert!(
+        !yaml.contains("ingress:")
+            && coverage.warnings.iter().any(|it| it.contains("denied already")),
+        "{yaml}"
+    );
+}
+
+#[test]
+fn peers_that_were_not_recorded_exactly_never_give_an_all_clear() {
+    let resolver = resolver(&[identity("a", "")]);
+    let manifest = policy(&json!({"ingress": [{"from": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]}]}))
+        .to_string();
+    let run = |flows: &[Observation]| {
+        check(&record(&resolver, flows), preview(), Some(&manifest)).unwrap()
+    };
+    let clients =
+        Vec::from_iter((0..100).map(|it| connection([192, 0, 2, it].into(), pod_ip(0), 443)));
+    assert!(
+        run(&clients[..MAX_EXTERNAL_PEERS]).coverage.complete && !run(&clients).coverage.complete
+    );
+    assert_eq!(run(&[connection(pod_ip(7), pod_ip(0), 443)]).denied[0].from, "unidentified pods");
 }

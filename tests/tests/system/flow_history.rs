@@ -2,7 +2,7 @@
 //! with real Kubernetes is in `e2e::least_privilege`.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -200,6 +200,33 @@ fn older_connections_and_those_on_the_first_packet_fast_path_are_recorded() -> R
     lab.cluster.node(2).exec(&["nft", "delete table ip weft-flows"])?;
     wait_for_output(lab.cluster.node(1), "policy check", 2, &["n2 may have missed flows"])?;
     ensure!(lab.cluster.node(2).exec(&["nft", "list ruleset"])?.contains("table ip weft-flows"));
+    Ok(())
+}
+
+#[test]
+fn a_flood_of_external_clients_hides_no_flow() -> Result {
+    let lab = start_lab("FLOW_HISTORY", "on")?;
+    suggest(&lab, "shop")?;
+    let (outside, node, web) =
+        (lab.cluster.underlay(), lab.cluster.node(1), lab.pods["shop/web"].address);
+    outside.ip("link set lo up\nroute add local 198.18.0.0/16 dev lo\n")?;
+    node.exec(&["nft", &format!("table ip proxy {{ chain ports {{ type nat hook prerouting priority -100; udp dport 9-10 dnat to {web}; }}; }}")])?;
+    let address = node.plan.address;
+    // Only the last client uses port 10, when there is no room for its address.
+    outside.run(|| {
+        (1..=3000).try_for_each(|client| {
+            UdpSocket::bind((Ipv4Addr::from(0xc612_0000 + client), 0))?
+                .send_to(b"", (address, 9 + u16::from(client == 3000)))
+                .map(drop)
+        })
+    })??;
+    dial(&lab.pods["test/curl"], web, 80)?;
+    let yaml = suggest(&lab, "shop")?;
+    ensure!(
+        ["0.0.0.0/0", "port: 9}", "port: 10}", "app: curl"].iter().all(|it| yaml.contains(it))
+            && !yaml.contains("198.18"),
+        "{yaml}"
+    );
     Ok(())
 }
 

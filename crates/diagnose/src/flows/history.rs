@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
-use weft_cluster::leases::IpamService;
+use weft_cluster::leases::{BackendError, IpamService};
 use weft_config::Config;
 use weft_host::{files, lock, machine};
 use weft_netlink::socket::NetlinkError;
@@ -20,8 +20,6 @@ use weft_workloads::identity::Identity;
 const FILE: &str = "flow-history.json";
 /// Interval between attempts to get the labels of a new pod.
 const LABEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long after a pod's start these attempts end. Each update of the history tries again.
-const LABEL_POLL_TIMEOUT_MS: u64 = 10_000;
 
 /// The contents of the file.
 #[derive(Default, Serialize, Deserialize)]
@@ -58,6 +56,14 @@ impl LocalHistory {
             directory_update: tokio::sync::Mutex::default(),
             path: Mutex::new(path),
         }
+    }
+
+    /// Fails until the labels of the pods and the policies are known.
+    pub(crate) fn require_synced(&self) -> Result<(), BackendError> {
+        let not_ready = || {
+            BackendError::NotReady("the agent has not synced with the API server yet".to_owned())
+        };
+        self.policy.report().status.enforced.then_some(()).ok_or_else(not_ready)
     }
 
     /// Writes the file. This function blocks.
@@ -107,11 +113,9 @@ impl LocalHistory {
             since_ms,
             identity: known.get(id.as_str()).map(Identity::of),
         }));
-        let is_complete = pods.iter().all(|it| {
-            it.identity.is_some() || now_ms.abs_diff(it.since_ms) > LABEL_POLL_TIMEOUT_MS
-        });
-        lock(&self.recorded).directory.update(pods, now_ms);
-        is_complete
+        let directory = &mut lock(&self.recorded).directory;
+        directory.update(pods, now_ms);
+        !directory.awaits_labels()
     }
 }
 

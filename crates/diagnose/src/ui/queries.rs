@@ -76,6 +76,7 @@ async fn respond(ui: &WebUi, request: &ViewRequest) -> Document {
             ViewRequest::Pods => NodeReport { pods: list_pods(ui, &[]), ..NodeReport::default() },
             ViewRequest::Directory => {
                 let local = ui.local_history()?;
+                local.require_synced()?;
                 local.update_directory().await;
                 return to_document(&lock(&local.recorded).directory);
             }

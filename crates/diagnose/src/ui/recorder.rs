@@ -38,7 +38,7 @@ pub(super) async fn run(ui: &WebUi, local: &Arc<LocalHistory>) {
         let start = Instant::now();
         let error = update(ui, local, &tables).await.err();
         if error.is_some() {
-            lock(&local.recorded).history.delay.clone_from(&error);
+            lock(&local.recorded).history.stale_reason.clone_from(&error);
         }
         local.updated_at.send_replace(Some(start));
 
@@ -82,15 +82,15 @@ async fn update(
     observations
         .extend(denials.iter().filter_map(|it| Observation::from_flow(it, machine::now_ms())));
 
+    if let Err(why) = local.require_synced() {
+        lock(&local.recorded).history.stale_reason = Some(why.to_string());
+        return Ok(());
+    }
     let resolver = build_resolver(ui, local, &observations).await;
-    let is_synced = local.policy.report().status.enforced;
+
     let (history, now_ms) = (&mut lock(&local.recorded).history, machine::now_ms());
     history.update(&observations, &resolver, now_ms);
     loss.into_iter().for_each(|why| history.report_loss(why, now_ms));
-    if !is_synced {
-        history.delay =
-            Some("its agent has not loaded the pods from the API server yet".to_owned());
-    }
     Ok(())
 }
 

@@ -89,13 +89,8 @@ async fn compute<T: Send + 'static>(
 }
 
 async fn gather(ui: &WebUi, max_age_s: u8) -> Result<(ClusterHistory, Preview), BackendError> {
-    let (policy, ledger, view) =
-        (&ui.local_history()?.policy, ui.consensus.ledger(), ui.mesh.view());
-    if !policy.report().status.enforced {
-        return Err(BackendError::NotReady(
-            "the agent has not loaded the cluster's policies yet".to_owned(),
-        ));
-    }
+    let (local, ledger, view) = (ui.local_history()?, ui.consensus.ledger(), ui.mesh.view());
+    local.require_synced()?;
     let mut nodes = other_nodes(&ledger, &ui.mesh);
     nodes.insert(ui.me, ui.config.node_name.clone());
     if nodes.len() > MAX_NODES {
@@ -117,6 +112,6 @@ async fn gather(ui: &WebUi, max_age_s: u8) -> Result<(ClusterHistory, Preview), 
     while let Some((name, response)) = responses.next().await {
         history.add(&name, response);
     }
-    let preview = policy.with_world(Preview::of).await;
-    Ok((history, preview.map_err(|it| BackendError::Internal(it.to_string()))?))
+    let preview = local.policy.with_world(Preview::of).await;
+    Ok((history.finish(), preview.map_err(|it| BackendError::Internal(it.to_string()))?))
 }

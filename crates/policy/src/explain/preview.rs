@@ -73,7 +73,12 @@ impl Preview {
                 let mut peers = policy.egress.iter().flat_map(|it| it.peers.iter().flatten());
                 let lacks_nodes = self.world.known.nodes.is_empty()
                     && peers.any(|it| matches!(it, Peer::Nodes(_)));
-                let caveat = lacks_nodes.then(|| format!("{}: `nodes` peers cannot be checked, because the agent does not watch Nodes yet", policy.id));
+                let caveat = lacks_nodes.then(|| {
+                    format!(
+                        "{}: `nodes` peers cannot be checked, unless an applied policy has one too",
+                        policy.id
+                    )
+                });
                 (Change::ClusterPolicy(policy.clone()), policy.problems, caveat)
             }
             _ => {

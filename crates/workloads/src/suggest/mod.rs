@@ -20,7 +20,7 @@ use crate::cluster::ClusterHistory;
 use crate::identity::{Labels, Workload};
 use crate::record::{FlowKey, Peer};
 
-const DEFAULT_POLICY: &str = "default-deny-except-dns";
+const DEFAULT_POLICY: &str = "weft-default-deny-except-dns";
 const DNS_NAMESPACE: &str = "kube-system";
 const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
 const DNS_PORT: u16 = 53;
@@ -33,7 +33,7 @@ const MAX_WORKLOAD_NAME_LEN: usize = 200;
 /// Suggests the policies for a namespace, and checks them together with the cluster's in `preview`.
 pub fn suggest(
     history: &ClusterHistory,
-    preview: Preview,
+    mut preview: Preview,
     namespace: &str,
 ) -> Result<PolicySuggestion, String> {
     let mut builder = Builder {
@@ -50,9 +50,10 @@ pub fn suggest(
             namespace.escape_debug()
         ));
     }
-    for (key, _) in history.working_flows() {
+    for (key, record) in history.working_flows() {
         if let Some(rules) =
             history.identities.get(&key.subject).and_then(|it| rules.get_mut(&it.workload))
+            && !history.is_denied_now(&mut preview, key, record)
         {
             builder.allow_flow(key, rules);
         }
@@ -193,7 +194,7 @@ impl<'a> Builder<'a> {
             let words = workload.name.split(|it: char| !it.is_ascii_alphanumeric());
             let mut base = Vec::from_iter(words).join("-").to_ascii_lowercase();
             base.truncate(MAX_WORKLOAD_NAME_LEN);
-            let mut name = format!("allow-{}", base.trim_end_matches('-'));
+            let mut name = format!("weft-allow-{}", base.trim_end_matches('-'));
             while policies.contains_key(&name) {
                 name = format!("{name}-{}", workload.kind.to_ascii_lowercase());
             }

@@ -49,7 +49,7 @@ fn suggested_policies_allow_an_application_and_nothing_else() -> Result {
     let kubectl = cluster.kubectl();
     let suggest = || -> Result<String> {
         let parts = NAMESPACES.map(|it| kubectl.weft(&["policy", "suggest", it]));
-        Ok(parts.into_iter().collect::<Result<Vec<_>>>()?.join("---\n"))
+        Ok(parts.into_iter().collect::<Result<Vec<_>>>()?.join("\n---\n"))
     };
     let yaml = report.required_step("suggest, check and apply", || {
         let (yaml, file) =
