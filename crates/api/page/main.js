@@ -1,6 +1,7 @@
-// Polls the agent, and shows the view that the URL fragment selects: #map, #node/NAME, #flows/POD.
+// Polls the agent, and shows the view that the URL fragment selects: #map, #node/NAME, #flows/POD,
+// #workloads?namespace=NAME.
 
-/** @import { FetchResult, Child, Flows, Network, NodeReport } from "./types.d.ts" */
+/** @import { FetchResult, Child, Flows, MapView, Network, NodeReport } from "./types.d.ts" */
 import { addressesView } from "./addresses.js";
 import { balancerView } from "./balancer.js";
 import { conditionsView, explanations } from "./conditions.js";
@@ -11,6 +12,7 @@ import { setNodeNames, shortName } from "./names.js";
 import { nodeView } from "./node.js";
 import { listsView, matrixView } from "./paths.js";
 import { mark, pluralize } from "./words.js";
+import { mapRequestPath, mapState, WorkloadsView } from "./workloads.js";
 
 /** Longer than the agent's own request timeout. */
 const REQUEST_TIMEOUT_MS = 25_000;
@@ -18,7 +20,10 @@ const SECOND = 1000;
 
 const searchField = /** @type {HTMLInputElement} */ (byId("search"));
 const networkMap = new NetworkMap();
+const workloadsView = new WorkloadsView(fetchText, followView);
 let paused = false;
+/** The view of a URL without a fragment. It is empty until the agent says whether it has a map. */
+let defaultView = "";
 
 /** @param {number} ms */
 function sleep(ms) {
@@ -104,11 +109,13 @@ const flowsFeed = new Feed(() => {
   const queried = route().view === "flows" ? networkFeed.last?.nodes.length ?? 1 : 1;
   return SECOND * Math.min(Math.ceil(queried / 8), 16);
 });
+/** The response is `null` while the flow history is off. @type {Feed<MapView | null>} */
+const mapFeed = new Feed(() => 5 * SECOND);
 
 function route() {
-  const [view, argument = ""] = location.hash.slice(1).split("/");
+  const [view, argument = ""] = location.hash.slice(1).replace(/\?.*/, "").split("/");
   try {
-    return { view: view || "map", argument: decodeURIComponent(argument) };
+    return { view: view || defaultView, argument: decodeURIComponent(argument) };
   } catch {
     return { view: "map", argument: "" };
   }
@@ -149,6 +156,8 @@ function content(network) {
   const matches = (text) => text.toLowerCase().includes(search.toLowerCase());
   const nodes = network.nodes.filter((node) => matches(node.name) || node.reasons?.some(matches));
   switch (view) {
+    case "":
+      return mutedText("Loading…");
     case "map":
       networkMap.set(network, nodes);
       return listsView(nodes);
@@ -177,21 +186,30 @@ function content(network) {
 }
 
 function render() {
+  const { view } = route();
+  if (!view && (mapFeed.result.error || mapFeed.result.value !== undefined)) {
+    defaultView = mapFeed.result.value ? "workloads" : "map";
+    navigate();
+    return;
+  }
   const { last: network, result: { error } } = networkFeed;
   show(byId("trouble"), error && `Update failed: ${error}. Retrying.`);
   document.body.classList.toggle("stale", Boolean(error));
+  byId("map-view").hidden = !network || view !== "map";
+  if (view === "workloads") show(byId("view"), workloadsView.update(mapFeed.result));
+  else workloadsView.hide();
   if (!network) return;
   setNodeNames(network.nodes.map((node) => node.name));
   renderSummary(network);
   byId("balancer-tab").hidden = !network.load_balancer;
-  byId("map-view").hidden = route().view !== "map";
-  show(byId("view"), content(network));
+  if (view !== "workloads") show(byId("view"), content(network));
 }
 
 function followView() {
   const { view, argument } = route();
   const [name, pod] = [argument, searchField.value.trim()].map(encodeURIComponent);
   nodeFeed.follow(view === "node" ? `v1/node?name=${name}` : "");
+  mapFeed.follow(view === "workloads" || !view ? mapRequestPath() : "");
   const scope = view === "node" ? `node=${name}` : view === "flows" && "all=true";
   flowsFeed.follow(scope ? `v1/flows?${scope}&pod=${pod}` : "");
   render();
@@ -207,6 +225,11 @@ function navigate() {
   searchField.value = view === "node" ? "" : argument;
   searchField.placeholder = searchesPods ? "Pod, Service or namespace" : "Node or condition";
   if (view === "load-balancer") searchField.placeholder = "IP, Service or owner";
+  if (view === "workloads") {
+    searchField.placeholder = "Workload or Service";
+    searchField.value = mapState().get("search") ?? "";
+    workloadsView.restoreFilters();
+  }
   searchField.ariaLabel = `Search: ${searchField.placeholder}`;
   // The focused element is about to be removed.
   if (document.activeElement?.closest("main")) byId("view").focus({ preventScroll: true });
@@ -226,7 +249,10 @@ async function explain({ target }) {
 let searchDebounceTimer = 0;
 searchField.oninput = () => {
   clearTimeout(searchDebounceTimer);
-  searchDebounceTimer = setTimeout(followView, SECOND / 4);
+  searchDebounceTimer = setTimeout(() => {
+    if (route().view === "workloads") workloadsView.replaceState({ search: searchField.value });
+    else followView();
+  }, SECOND / 4);
 };
 byId("pause").onclick = () => {
   paused = !paused;

@@ -133,3 +133,74 @@ export interface FetchResult<T> {
 }
 
 export type Child = Node | string | false | null | undefined | Child[];
+
+// The workload map: crates/map/src/view.rs.
+
+export type Verdict = "allowed" | "audited" | "unanswered" | "denied";
+export type Point = [x: number, y: number];
+
+export interface Rect {
+  x: number;
+  y: number;
+  width: number;
+  height: number;
+}
+
+export interface MapFlow {
+  from: string;
+  to: string;
+  protocol: string;
+  port: number;
+  service: string | null;
+  verdict: Verdict;
+  rule: string | null;
+  bytes_per_second: number;
+  idle_s: number;
+}
+
+export interface Traffic {
+  verdicts: Partial<Record<Verdict, number>>;
+  ports: number;
+  bytes_per_second: number;
+  flows: [MapFlow, ...MapFlow[]];
+}
+
+export interface Card {
+  id: string;
+  kind: string;
+  namespace: string;
+  name: string;
+  labels: Record<string, string>;
+  replicas: number;
+  members: number;
+  services: string[];
+  traffic: Traffic;
+  rect: Rect;
+}
+
+export interface Link {
+  from: number;
+  to: number;
+  traffic: Traffic;
+  points: Point[];
+  label: Rect;
+}
+
+export interface MapView {
+  observed_s: number;
+  notes: string[];
+  namespaces: string[];
+  audited_namespaces: string[];
+  workloads: number;
+  flows: number;
+  denied: number;
+  unanswered: number;
+  audited: number;
+  omitted_cards: number;
+  omitted_links: number;
+  width: number;
+  height: number;
+  groups: { namespace: string; rect: Rect }[];
+  cards: Card[];
+  links: Link[];
+}

@@ -1,10 +1,11 @@
 //! Bundles the web UI's sources in `crates/api/page` into a single HTML file.
 
 const HTML: &str = include_str!("../page/index.html");
-const STYLE: &str = include_str!("../page/style.css");
+const STYLE: &str =
+    concat!(include_str!("../page/style.css"), include_str!("../page/workloads.css"));
 /// The JavaScript modules of the web UI. Each module must come after the modules that it imports.
 /// They share one scope, so their top-level names must be unique.
-const MODULES: [&str; 11] = [
+const MODULES: [&str; 14] = [
     include_str!("../page/names.js"),
     include_str!("../page/dom.js"),
     include_str!("../page/words.js"),
@@ -15,6 +16,9 @@ const MODULES: [&str; 11] = [
     include_str!("../page/conditions.js"),
     include_str!("../page/flows.js"),
     include_str!("../page/node.js"),
+    include_str!("../page/workload_details.js"),
+    include_str!("../page/workload_map.js"),
+    include_str!("../page/workloads.js"),
     include_str!("../page/main.js"),
 ];
 

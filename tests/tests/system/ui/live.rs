@@ -36,7 +36,7 @@ fn shows_a_failed_tunnel_and_a_dead_node() -> Result {
     println!("a tunnel fails: loss after {seen:.1?}, `failing` after {failing:.1?}");
     let via = format!("via n{}", wait_detour(&cluster, 1, 2)?);
     println!("a detour: {:.1?}", page.wait_text(N1_TO_N2_CELL, &[&via])?);
-    page.click("nav a", "Map")?;
+    page.click("nav a", "Nodes")?;
     page.wait_text(PATH_ROWS, &["n1 n2", &via])?;
 
     cluster.node_mut(4).kill9()?;
@@ -100,8 +100,8 @@ fn shows_a_full_range_on_a_phone_screen_with_keyboard_navigation() -> Result {
     let ui = UiProcess::start(cluster.node(1))?;
     let mut page = ui.browser()?;
     page.set_screen(360, 700, "dark")?;
-    // Tab past the pause button to the third view.
-    ["Tab", "Tab", "Tab", "Tab", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
+    // Tab past the pause button to the fourth view.
+    ["Tab", "Tab", "Tab", "Tab", "Tab", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
     page.wait_text("main", &["10.32.1.0/29", "2 of 6 addresses in use"])?;
     let _pods = (0..4).map(|_| cluster.node(2).add_pod()).collect::<Result<Vec<_>>>()?;
     println!(
