@@ -199,7 +199,7 @@ upgrade-fixture:
 	    --ignored --exact --nocapture upgrade_state::record
 
 pictures: TESTS := ui::pictures
-bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty
+bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty ui::workloads::five_hundred
 bench-load-balancer: TESTS := load_balancer::scale
 pictures bench-ui bench-load-balancer:
 	@bash tests/setup.sh test

@@ -62,7 +62,10 @@ fn synthetic_network() -> Result<Network> {
     })
 }
 
-fn serve_request(stream: &TcpStream, network: &str) -> Result {
+/// Returns the status code and body for a request that is not about the nodes.
+type Handler = dyn Fn(&str) -> (u16, String) + Send + Sync;
+
+fn serve_request(stream: &TcpStream, network: &str, handler: &Handler) -> Result {
     let head: Vec<_> = BufReader::new(stream)
         .lines()
         .map_while(std::io::Result::ok)
@@ -71,9 +74,12 @@ fn serve_request(stream: &TcpStream, network: &str) -> Result {
     let path = head.first().and_then(|line| line.split(' ').nth(1)).context("no request")?;
     let (html, policy) = weft_api::page::page();
     let (code, kind, body) = match path {
-        "/ui" => (200, "text/html", html.as_str()),
-        _ if path.starts_with("/v1/network") => (200, "application/json", network),
-        _ => (404, "text/plain", "not made up"),
+        "/ui" => (200, "text/html", html),
+        _ if path.starts_with("/v1/network") => (200, "application/json", network.to_owned()),
+        _ => {
+            let (code, body) = handler(path);
+            (code, "text/plain", body)
+        }
     };
     if path.contains("after=") {
         std::thread::sleep(UPDATE_INTERVAL);
@@ -85,6 +91,14 @@ fn serve_request(stream: &TcpStream, network: &str) -> Result {
 
 /// Serves the web UI with fixed data in the namespace of a cluster's only node. Returns its URL.
 pub(super) fn serve_network(network: &Network) -> Result<(String, Cluster)> {
+    serve_with_handler(network, Arc::new(|_| (404, "not made up".to_owned())))
+}
+
+/// Like [`serve_network`], with a handler for all other requests.
+pub(super) fn serve_with_handler(
+    network: &Network,
+    handler: Arc<Handler>,
+) -> Result<(String, Cluster)> {
     let cluster = Cluster::builder().nodes(1).stopped().start()?;
     let netns = cluster.node(1).netns();
     let listener = netns.run(|| TcpListener::bind("127.0.0.1:0"))??;
@@ -92,8 +106,8 @@ pub(super) fn serve_network(network: &Network) -> Result<(String, Cluster)> {
     let network: Arc<str> = serde_json::to_string(network)?.into();
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(std::io::Result::ok) {
-            let network = Arc::clone(&network);
-            std::thread::spawn(move || serve_request(&stream, &network));
+            let (network, handler) = (Arc::clone(&network), Arc::clone(&handler));
+            std::thread::spawn(move || serve_request(&stream, &network, &*handler));
         }
     });
     Ok((url, cluster))

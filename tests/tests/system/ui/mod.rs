@@ -8,6 +8,8 @@ mod live;
 mod load_balancer;
 mod long_names;
 mod pictures;
+mod sample_workloads;
+mod workloads;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;

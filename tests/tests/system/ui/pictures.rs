@@ -1,13 +1,30 @@
-//! Generates the screenshots of docs/observability.md: `make pictures`.
+//! Generates the screenshots of README.md and docs/observability.md: `make pictures`.
 
 use weft_tests::browser::Browser;
 use weft_tests::{Result, manifest};
 
-use super::{UiProcess, large, query_database, start_shop_lab, try_denied_connection};
+use super::{
+    UiProcess, large, query_database, sample_workloads, start_shop_lab, try_denied_connection,
+    workloads,
+};
 use crate::detours::{drop_between, wait_detour};
 
 fn save_screenshot(page: &mut Browser, name: &str) -> Result {
     Ok(std::fs::write(manifest::path(&format!("docs/ui/{name}.png")), page.screenshot()?)?)
+}
+
+#[test]
+#[ignore = "writes into docs: make pictures"]
+fn generate_workload_screenshots() -> Result {
+    let (mut page, _cluster) = workloads::open_map(Some(sample_workloads::shop()))?;
+    page.set_screen(1360, 860, "light")?;
+    page.wait_text(".card", &["storefront"])?;
+    save_screenshot(&mut page, "workloads")?;
+    page.set_screen(1280, 660, "dark")?;
+    page.click(".frame a", "payments")?;
+    page.wait_text(".totals", &["2 workloads"])?;
+    page.click(".card", "ledger")?;
+    save_screenshot(&mut page, "workload-details")
 }
 
 #[test]
