@@ -54,7 +54,9 @@ fn the_status_address_serves_only_what_status_ui_allows() -> Result {
     page.open(&format!("http://{STATUS_ADDR}/ui"))?;
     page.click("[aria-label=Nodes] a", "n1")?;
     page.wait_text("section", &["Pods", "not shown on this address (STATUS_UI=nodes)"])?;
-    page.wait_text("[aria-label=Paths] tr", &["n1 n2"]).map(drop)
+    page.wait_text("[aria-label=Paths] tr", &["n1 n2"])?;
+    page.click("nav a", "Workloads")?;
+    page.wait_text("main", &["map is not available", "STATUS_UI=nodes"]).map(drop)
 }
 
 #[test]

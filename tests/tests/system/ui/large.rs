@@ -120,6 +120,7 @@ pub(super) fn open_synthetic_ui() -> Result<(Browser, Cluster)> {
     let mut page = Browser::start(&cluster.node(1).netns())?;
     page.open(&url)?;
     page.wait_text("#summary", &["5,000 nodes", "5 silent", "24 paths failing"])?;
+    page.wait_text("nav [aria-current]", &["Nodes"])?;
     Ok((page, cluster))
 }
 

@@ -51,6 +51,7 @@ impl UiProcess {
         let mut browser = Browser::start(&self.netns)?;
         browser.open(&self.url)?;
         browser.wait_text("#summary", &["seen from"])?;
+        browser.wait_text("nav [aria-current]", &[])?;
         Ok(browser)
     }
 

@@ -12,7 +12,9 @@ use weft_testkit::TempDir;
 use weft_tests::browser::Browser;
 use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
-use super::{large, sample_workloads};
+use super::{
+    UiProcess, large, query_database, sample_workloads, start_shop_lab, try_denied_connection,
+};
 
 const MARKUP: &str = "<img src=x>\"&amp;";
 
@@ -83,6 +85,25 @@ fn download_shop_policies(page: &mut Browser) -> Result<String> {
     let file = downloads.join("shop-network-policies.yaml");
     wait_until("the download", WAIT_TIMEOUT, || Ok(file.metadata()?.len() > 0))?;
     Ok(std::fs::read_to_string(file)?)
+}
+
+#[test]
+fn shows_the_flows_of_real_agents() -> Result {
+    let lab = start_shop_lab(|builder| builder.env("FLOW_HISTORY", "on"))?;
+    let stream = query_database(&lab)?;
+    let ui = UiProcess::start(lab.cluster.node(3))?;
+    let mut page = ui.browser()?;
+    try_denied_connection(&lab)?;
+    page.wait_text(".card", &["db", "◇ postgres", "✕"])?;
+    page.click(".card", "curl")?;
+    page.wait_text("#details li", &["5432/tcp", "test/curl → shop/db", "shop/only-web"])?;
+    page.open(&format!("{}#workloads?namespace=shop&label=app%3Dweb&port=5432/tcp", ui.url))?;
+    wait_cards(&mut page, &["db", "web"])?;
+    let yaml = download_shop_policies(&mut page)?;
+    ensure!(yaml.contains("kind: NetworkPolicy") && yaml.contains("5432"), "{yaml}");
+    type_filter(&mut page, "port", "no port")?;
+    page.wait_text("[role=alert]", &["port: expected", "`no port`"])?;
+    stream.stop().map(drop)
 }
 
 #[test]
