@@ -8,6 +8,8 @@ mod live;
 mod load_balancer;
 mod long_names;
 mod pictures;
+mod sample_workloads;
+mod workloads;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -49,6 +51,7 @@ impl UiProcess {
         let mut browser = Browser::start(&self.netns)?;
         browser.open(&self.url)?;
         browser.wait_text("#summary", &["seen from"])?;
+        browser.wait_text("nav [aria-current]", &[])?;
         Ok(browser)
     }
 
