@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollTimeout};
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
 
 /// Time for which events are collected before they are handled.
 pub const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
@@ -69,4 +71,10 @@ pub fn spawn_driver<D, E: Send + 'static>(
     };
     std::thread::Builder::new().name(name.to_owned()).spawn(work)?;
     Ok(result_rx.recv().ok())
+}
+
+/// Returns the CPU time of the calling thread, including system time.
+pub fn cpu_time() -> Duration {
+    let used = getrusage(UsageWho::RUSAGE_THREAD).map(|it| it.user_time() + it.system_time());
+    Duration::from_micros(used.map_or(0, |used| used.num_microseconds().unsigned_abs()))
 }

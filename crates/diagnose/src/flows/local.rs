@@ -4,8 +4,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeValLike;
 use weft_api::messages::Selection;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
@@ -14,6 +12,7 @@ use weft_host::machine;
 use weft_host::text::pluralize;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
+use weft_netlink::thread;
 use weft_policy::engine::EngineHandle;
 use weft_proto::api::flows::{Flow, Flows, MAX_FLOWS};
 
@@ -158,7 +157,7 @@ fn take_snapshot(
     fast: &FastFlows,
     previous: Option<&Snapshot>,
 ) -> Result<Snapshot, String> {
-    let (at, used) = (Instant::now(), thread_cpu_time());
+    let (at, used) = (Instant::now(), thread::cpu_time());
     let mut builder =
         Builder::new(network, previous.map(|previous| &*previous.table), machine::now_ms());
     let bytes =
@@ -169,14 +168,8 @@ fn take_snapshot(
     conntrack::dump_fast_path(fast, |connection| builder.add(connection));
     let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
     let interval =
-        MIN_DUMP_INTERVAL.max(thread_cpu_time().saturating_sub(used) * DUMP_INTERVAL_FACTOR);
+        MIN_DUMP_INTERVAL.max(thread::cpu_time().saturating_sub(used) * DUMP_INTERVAL_FACTOR);
     Ok(Snapshot { taken_at: at, next_due: at + interval, table: Arc::new(table) })
-}
-
-/// Returns the CPU time of the calling thread, including system time.
-fn thread_cpu_time() -> Duration {
-    let used = getrusage(UsageWho::RUSAGE_THREAD).map(|it| it.user_time() + it.system_time());
-    Duration::from_micros(used.map_or(0, |used| used.num_microseconds().unsigned_abs()))
 }
 
 /// Truncates `flows`, which must be ordered denied, failing, other, to `limit` entries. Denied

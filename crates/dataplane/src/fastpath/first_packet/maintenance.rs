@@ -9,7 +9,7 @@ use weft_bpf::connections::{ConnectionTable, PortFilter};
 use weft_bpf::layout::FLOW_TTL;
 use weft_netlink::conntrack::{self, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::sysctl;
+use weft_netlink::{sysctl, thread};
 
 use crate::fastpath::Flows;
 use crate::fastpath::handover::{Connections, read_conntrack_sysctl};
@@ -17,7 +17,8 @@ use crate::fastpath::handover::{Connections, read_conntrack_sysctl};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between updates of the port filter while pods open connections.
 const FILTER_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after an update is at least this many times as long as its conntrack dump.
+/// The pause after an update is at least this multiple of its CPU time. Elapsed time would keep the
+/// fast path off on a busy node, where this thread mostly waits for a CPU.
 const FILTER_COOLDOWN_FACTOR: u32 = 50;
 const MAX_FILTER_COOLDOWN: Duration = Duration::from_secs(60);
 /// Time that a packet may need from the eBPF program to its conntrack entry.
@@ -102,9 +103,10 @@ impl Maintenance {
         connections.tables.iter().for_each(ConnectionTable::begin_filter_update);
         std::thread::sleep(SLOW_PATH_TRANSIT_TIME);
         self.filter_updated_at = Instant::now();
+        let initial_cpu_time = thread::cpu_time();
         connections.tables.iter().try_for_each(rebuild_filter)?;
-        self.filter_cooldown =
-            (self.filter_updated_at.elapsed() * FILTER_COOLDOWN_FACTOR).min(MAX_FILTER_COOLDOWN);
+        let cost = thread::cpu_time().saturating_sub(initial_cpu_time);
+        self.filter_cooldown = (cost * FILTER_COOLDOWN_FACTOR).min(MAX_FILTER_COOLDOWN);
         connections.with_admission(|it| it.filter_generation = Some(attach_generation));
         Ok(())
     }
