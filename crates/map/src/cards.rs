@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_proto::api::workloads::{Edge, Vertex, WorkloadGraph};
 
 use crate::query::{MapQuery, Selection};
-use crate::view::{Card, MAX_DETAILS, Rect, Traffic, priority};
+use crate::view::{Card, MAX_DETAILS, Rect, Traffic, collapsed_id, priority, vertex_id};
 
 /// With more cards than this, namespaces and other peers are collapsed.
 const COLLAPSE_THRESHOLD: usize = 30;
@@ -20,15 +20,6 @@ pub(crate) struct CardContents<'a> {
     matches: bool,
     pub(crate) vertices: Vec<usize>,
     edges: Vec<&'a Edge>,
-}
-
-pub(crate) fn vertex_id(Vertex { kind, namespace, name, .. }: &Vertex) -> String {
-    format!("{kind}/{namespace}/{name}")
-}
-
-/// Returns the ID of the card that contains the vertex when it is collapsed.
-pub(crate) fn collapsed_id(Vertex { kind, namespace, .. }: &Vertex) -> String {
-    if namespace.is_empty() { kind.clone() } else { format!("Namespace/{namespace}") }
 }
 
 /// Returns the cards of the most detailed level that is readable, sorted by ID.

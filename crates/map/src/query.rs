@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use weft_proto::api::workloads::{Edge, Verdict, Vertex, WorkloadGraph};
 
-use crate::cards::{collapsed_id, vertex_id};
-use crate::view::qualified_name;
+use crate::view::{collapsed_id, qualified_name, vertex_id};
 
 const DNS_PORT: u16 = 53;
 

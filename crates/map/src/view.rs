@@ -166,3 +166,12 @@ impl Traffic {
         traffic
     }
 }
+
+pub(crate) fn vertex_id(Vertex { kind, namespace, name, .. }: &Vertex) -> String {
+    format!("{kind}/{namespace}/{name}")
+}
+
+/// Returns the ID of the card that contains the vertex when it is collapsed.
+pub(crate) fn collapsed_id(Vertex { kind, namespace, .. }: &Vertex) -> String {
+    if namespace.is_empty() { kind.clone() } else { format!("Namespace/{namespace}") }
+}
