@@ -196,8 +196,9 @@ export class WorkloadsView {
     report(`Collecting the flows of ${namespace}…`);
     try {
       const path = `v1/policy/suggestion?${new URLSearchParams({ namespace })}`;
-      /** @type {{yaml: string, warnings: string[]}} */
-      const { yaml, warnings } = JSON.parse(await this.fetchText(path));
+      /** @type {{yaml: string, complete: boolean, warnings: string[]}} */
+      const { yaml, complete, warnings } = JSON.parse(await this.fetchText(path));
+      if (!complete) throw new Error(`the flow history is incomplete: ${warnings.join("; ")}`);
       const href = URL.createObjectURL(new Blob([yaml], { type: "application/yaml" }));
       const download = `${namespace}-network-policies.yaml`;
       h("a", { href, download }).click();

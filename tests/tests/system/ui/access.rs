@@ -42,6 +42,16 @@ fn the_status_address_serves_only_what_status_ui_allows() -> Result {
             .contains("weft_flow_")
     );
 
+    for path in ["/v1/map", "/v1/policy/suggestion?namespace=shop"] {
+        for address in [status, "127.0.0.1:6784".parse()?] {
+            assert_eq!(
+                get_without_token(&cluster.node(2).netns(), address, path)?.code,
+                403,
+                "{path}"
+            );
+        }
+    }
+
     // DNS rebinding: a page from another site whose host name resolves to this address.
     let mut stream = cluster.node(3).netns().run(|| TcpStream::connect(status))??;
     stream

@@ -20,7 +20,11 @@ const MARKUP: &str = "<img src=x>\"&amp;";
 
 fn respond(graph: Option<&WorkloadGraph>, path: &str) -> (u16, String) {
     if path == "/v1/policy/suggestion?namespace=shop" {
-        return (200, json!({ "yaml": "kind: NetworkPolicy\n", "warnings": [MARKUP] }).to_string());
+        return (
+            200,
+            json!({ "yaml": "kind: NetworkPolicy\n", "complete": true, "warnings": [MARKUP] })
+                .to_string(),
+        );
     }
     let Some(query) = path.strip_prefix("/v1/map?") else { return (404, "no such data".into()) };
     let parameters: Vec<_> = (query.split('&').filter_map(|pair| pair.split_once('=')))
