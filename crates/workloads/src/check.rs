@@ -63,7 +63,7 @@ pub fn check(
         let describe = |what| format!("{} ({}) {what}", flow.0.join(" -> "), flow.1);
         match (history.find_denial(&mut preview, key, record), key.peer) {
             (Some(_), _) if was_denied => {
-                warnings.extend([describe("has worked earlier, but is denied already")])
+                warnings.extend([describe("has worked earlier, but is denied already")]);
             }
             (Some(rule), _) => {
                 let (latest_ms, _) = denied.entry((flow, key.direction)).or_insert((0, rule));

@@ -235,9 +235,8 @@ fn a_flood_of_external_clients_hides_no_flow() -> Result {
 fn costs_with_fifty_thousand_connections() -> Result {
     const DURATION: Duration = Duration::from_secs(122);
     let labs = [start_lab("FLOW_HISTORY", "off")?, start_lab("FLOW_HISTORY", "on")?];
-    let cpu_ticks = |lab: &PolicyLab| {
-        weft_tests::stats::process_cpu_ticks(lab.cluster.node(1).agent()?.pid().try_into()?)
-    };
+    let cpu_ticks =
+        |lab: &PolicyLab| weft_tests::stats::process_cpu_ticks(lab.cluster.node(1).agent()?.pid());
     for lab in &labs {
         lab.cluster.node(1).exec(&[
             "sysctl",

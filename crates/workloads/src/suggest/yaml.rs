@@ -88,7 +88,7 @@ fn render_selector(field: &str, selector: &Selector) -> String {
             Requirement::Equals(value) => labels.push(format!("{key}: {}", quote(value))),
             Requirement::Exists => expressions.push(format!("- {{key: {key}, operator: Exists}}")),
             Requirement::DoesNotExist => {
-                expressions.push(format!("- {{key: {key}, operator: DoesNotExist}}"))
+                expressions.push(format!("- {{key: {key}, operator: DoesNotExist}}"));
             }
         }
     }

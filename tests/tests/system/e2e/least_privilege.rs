@@ -48,8 +48,12 @@ fn suggested_policies_allow_an_application_and_nothing_else() -> Result {
     })?;
     let kubectl = cluster.kubectl();
     let suggest = || -> Result<String> {
-        let parts = NAMESPACES.map(|it| kubectl.weft(&["policy", "suggest", it]));
-        Ok(parts.into_iter().collect::<Result<Vec<_>>>()?.join("\n---\n"))
+        let parts = NAMESPACES.map(|it| {
+            let output = kubectl.weft_command(&["policy", "suggest", it])?.output()?;
+            ensure!(output.status.success(), "{output:?}");
+            Ok(String::from_utf8(output.stdout)?)
+        });
+        Ok(parts.into_iter().collect::<Result<Vec<_>>>()?.join("---\n"))
     };
     let yaml = report.required_step("suggest, check and apply", || {
         let (yaml, file) =
