@@ -24,7 +24,7 @@ fn the_view_follows_the_owner_and_shows_pools_and_sessions() -> Result {
         lab.move_to(VIP, owner)?;
         page.wait_text(ADDRESS_ROWS, &[VIP.0[0], "default/web", &format!("n{owner}"), "direct"])?;
     }
-    page.wait_text("[aria-label=Pools] tr", &["LOAD_BALANCER_RANGE", "2 of 6"])?;
+    page.wait_text("[aria-label=Pools] tr", &["LOAD_BALANCER_RANGE", "1 of 3"])?;
     let router = json!({"address": OUTSIDE_IP.0[0], "asn": 65000, "localASN": 65001});
     lab.api()?.put(&resource("BGPRouter", "tor", &router))?;
     page.wait_text("[aria-label^=BGP] tr", &["tor", "down"])?;
