@@ -67,7 +67,7 @@ pub struct History {
     pub(crate) replicas: BTreeMap<IdentityId, u32>,
     #[serde(serialize_with = "serialize_pairs", deserialize_with = "deserialize_pairs")]
     pub(crate) records: BTreeMap<FlowKey, Record>,
-    /// Set when a flow has worked for the first time. Whoever stores the history clears it.
+    /// Set when a flow has worked for the first time. The recorder clears it when it saves.
     #[serde(skip)]
     pub has_new_flows: bool,
 }

@@ -17,8 +17,8 @@ use super::CLUSTER_TIMEOUT;
 use super::service_proxy::set_env;
 
 const NAMESPACES: [&str; 3] = ["edge", "shop", "data"];
-/// The namespace, name and kind of each workload, and the Services that it uses. The tenth workload
-/// is the CronJob `data/backup`, which uses `db`.
+/// The namespace, name and kind of each workload, and the Services that it uses. [`deploy`] also
+/// creates the CronJob `data/backup`, which uses `db`.
 const WORKLOADS: [(&str, &str, &str, &[&str]); 9] = [
     ("edge", "gateway", "DaemonSet", &["web", "auth"]),
     ("edge", "auth", "Deployment", &["db"]),
