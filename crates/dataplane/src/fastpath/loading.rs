@@ -100,7 +100,16 @@ impl LoadState {
                 // Without `CAP_PERFMON`, some verifiers reject programs that the plugin can load.
                 let verifier_log = loaded.verifier_log;
                 tracing::debug!(verifier_log, "fast path: the CNI plugin will load the programs");
-                Self::Requested(LoadRequest { dir: dir.to_owned(), bundle, config, socket: None })
+                let mut state = Self::Requested(LoadRequest {
+                    dir: dir.to_owned(),
+                    bundle,
+                    config,
+                    socket: None,
+                });
+                // Write the request now. After a boot, the runtime adds all pods within seconds, and may
+                // not call the plugin again.
+                state.poll(flows);
+                state
             }
             None => Self::finish(loaded, config, flows),
         }

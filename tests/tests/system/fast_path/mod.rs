@@ -568,6 +568,15 @@ fn for_an_agent_without_the_right_capability_the_plugin_loads_the_programs() -> 
     Ok(())
 }
 
+/// containerd 1 calls the plugin only for ADD and DEL.
+#[test]
+fn the_first_pod_after_a_start_has_the_plugin_load_the_programs() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).stopped().start()?;
+    start_without_capabilities(&mut cluster, "-bpf,-sys_admin,-perfmon")?;
+    let _pods = cluster.add_pods(1)?;
+    wait_until("the fast path", WAIT_TIMEOUT, || is_fast_path_on(cluster.node(1))).map(drop)
+}
+
 /// Without `PERFMON`, the verifier is stricter. Linux 6.1 then rejects weft's programs, and the
 /// plugin loads them instead.
 #[test]
