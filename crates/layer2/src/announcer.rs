@@ -123,13 +123,17 @@ impl Announcer {
         }
         self.ticks += 1;
         must_reconcile |= self.refresh_interfaces();
+        // Judge the queued claims by the priorities that the other nodes knew. Otherwise an owner whose
+        // priority has just recovered would take back an address that has already moved.
+        for segment in self.segments.values_mut() {
+            must_reconcile |= segment.receive();
+        }
         if must_reconcile || self.requests != *requests {
             self.requests.clone_from(requests);
             self.configure_segments();
         }
         let (mut messages, mut owned) = (Vec::new(), Owned::new());
         for (link, segment) in &mut self.segments {
-            must_reconcile |= segment.receive();
             messages.push(segment.election.tick());
             owned.extend(segment.election.owned().map(|address| (*link, address)));
         }

@@ -5,13 +5,14 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
+use serde_json::json;
 use weft_proto::Family;
 use weft_tests::services::echo::{ECHO_PORT, Transport};
 use weft_tests::services::held::HeldConnections;
 use weft_tests::services::load::Load;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
-use super::lab::{ALL_NODES, Lab, VIP, both_families, nodes_except, wait_ping};
+use super::lab::{ALL_NODES, Lab, VIP, both_families, nodes_except, servers_on, wait_ping};
 use crate::service_proxy::lab::connect;
 
 #[test]
@@ -132,4 +133,19 @@ fn the_kernel_of_a_paused_agent_gives_up_its_addresses_when_a_partition_heals() 
     lab.node(1).thaw()?;
     lab.wait_responders(VIP, |nodes| nodes == [1])?;
     lab.wait_servers(VIP, &ALL_NODES)
+}
+
+#[test]
+fn an_address_stays_if_its_old_owner_recovers_right_after_the_move() -> Result {
+    let lab = Lab::with_service()?;
+    lab.set_spec("externalTrafficPolicy", json!("Local"))?;
+    for owner in ALL_NODES.repeat(2) {
+        lab.put_endpoints(&servers_on(&[owner]))?;
+        lab.wait_responders(VIP, |nodes| nodes == [owner])?;
+        lab.put_endpoints("abc")?;
+        for to in both_families(VIP)? {
+            ensure!(lab.wait_owner(&ALL_NODES, to.ip())? == owner, "{to} has left n{owner}");
+        }
+    }
+    Ok(())
 }
