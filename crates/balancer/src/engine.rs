@@ -1,6 +1,6 @@
 //! The thread that turns the inputs into nftables rules, announcements and status updates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ use crate::nft::{Frontends, RuleInputs, TableWriter, shared_elements};
 use crate::plan::Context;
 use crate::plan::addresses::{VirtualIps, collect_virtual_ips, layer2_requests};
 use crate::plan::egress::{Attachment, EgressPlan, plan_egress};
-use crate::plan::frontends::{ServiceAddress, plan_service};
+use crate::plan::frontends::{BackendChange, ServiceAddress, diff_backends, plan_service};
 use crate::plan::lan::LanView;
 use crate::plan::routes::{PASSWORD_SECRET, Passwords, plan_sessions};
 use crate::problem::{Problem, Subject};
@@ -235,25 +235,39 @@ impl Engine {
             );
         }
         // The nodes' addresses are assigned according to the endpoints.
-        if changes.settings || changes.allocation || config.load_balancer.uses_node_addresses {
+        let may_reallocate =
+            changes.settings || changes.allocation || config.load_balancer.uses_node_addresses;
+        if may_reallocate {
             self.check_allocation();
         }
-        let context = self.inputs.context();
-        for key in changes.services {
-            match context
+        let backend_changes =
+            self.plan_services(changes.services).filter(|_| !may_reallocate && !changes.other);
+        // Most changes only replace endpoints. Their cost must not grow with the number of addresses.
+        let is_applied = self.kernel_error.is_none()
+            && backend_changes.is_some_and(|all| {
+                self.tables.iter_mut().all(|table| table.replace_backends(&all).is_ok())
+            });
+        if !is_applied {
+            self.apply_plans();
+        }
+        self.cache.is_outdated = true;
+    }
+
+    /// Plans these Services again. Returns the changes, or `None` if more than backends has changed.
+    fn plan_services(&mut self, keys: BTreeSet<String>) -> Option<Vec<BackendChange>> {
+        let (context, mut changes) = (self.inputs.context(), Vec::new());
+        for key in keys {
+            let service = context
                 .objects
                 .services
                 .get(&key)
-                .filter(|it| is_managed(&context.config.load_balancer, it))
-            {
-                Some(service) => {
-                    self.services.insert(key.clone(), plan_service(context, &key, service))
-                }
-                None => self.services.remove(&key),
-            };
+                .filter(|it| is_managed(&context.config.load_balancer, it));
+            let old = self.services.remove(&key).unwrap_or_default();
+            let new = service.map(|it| plan_service(context, &key, it)).unwrap_or_default();
+            changes.push(diff_backends(&old, &new));
+            self.services.extend((!new.is_empty()).then_some((key, new)));
         }
-        self.apply_plans();
-        self.cache.is_outdated = true;
+        Some(changes.into_iter().collect::<Option<Vec<_>>>()?.concat())
     }
 
     /// Finds the Services whose status must change. Every node does so, to report their problems.

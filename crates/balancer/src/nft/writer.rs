@@ -15,7 +15,7 @@ use weft_proto::Family;
 
 use super::rules::{RuleBuilder, RuleInputs};
 use super::sets::{frontend_elements, set_specs};
-use crate::plan::frontends::{Backends, Frontend};
+use crate::plan::frontends::{BackendChange, Backends, Frontend};
 
 pub(crate) const TABLE: &str = "weft-lb";
 /// Number of elements at which a transaction is committed. A larger one would delay a pod's ADD.
@@ -101,6 +101,26 @@ impl TableWriter {
             .chains(inputs, &prefix_lens);
         self.table.set_chains(chains)?;
         self.installed = Some(Installed { frontends, shared });
+        Ok(())
+    }
+
+    /// Writes those of the changes that concern this table. After an error, call [`Self::write`].
+    pub(crate) fn replace_backends(
+        &mut self,
+        changes: &[BackendChange],
+    ) -> Result<(), NetlinkError> {
+        let Some(mut installed) = self.installed.take() else { return Ok(()) };
+        // If two Services have the same frontend, only the backends of one are installed.
+        let (old, new): (Frontends, Frontends) = changes
+            .iter()
+            .filter(|it| {
+                installed.frontends.get(&it.frontend).is_some_and(|own| Rc::ptr_eq(own, &it.old))
+            })
+            .map(|it| ((it.frontend, it.old.clone()), (it.frontend, it.new.clone())))
+            .unzip();
+        self.write_frontends(&old, &new)?;
+        installed.frontends.extend(new);
+        self.installed = Some(installed);
         Ok(())
     }
 

@@ -57,6 +57,36 @@ pub(crate) struct ServiceAddress {
     pub proxy_reason: Option<String>,
 }
 
+impl ServiceAddress {
+    /// Returns everything that affects more than the set elements of the frontends.
+    fn without_backends(&self) -> impl PartialEq {
+        let Self { service, address, frontends, has_endpoints, prefers_other_node, proxy_reason } =
+            self;
+        let frontends = Vec::from_iter(frontends.iter().map(|(key, it)| (key, &it.source_ranges)));
+        (service, address, frontends, has_endpoints, prefers_other_node, proxy_reason)
+    }
+}
+
+/// The old and new backends of a frontend.
+#[derive(Clone)]
+pub(crate) struct BackendChange {
+    pub frontend: Frontend,
+    pub old: Rc<Backends>,
+    pub new: Rc<Backends>,
+}
+
+/// Pairs the backends in two plans of a Service. Returns `None` if the plans differ in anything else.
+pub(crate) fn diff_backends(
+    old: &[ServiceAddress],
+    new: &[ServiceAddress],
+) -> Option<Vec<BackendChange>> {
+    let [before, after] = [old, new].map(|it| it.iter().map(ServiceAddress::without_backends));
+    let [old, new] = [old, new].map(|it| it.iter().flat_map(|it| &it.frontends).cloned());
+    let changes =
+        old.zip(new).map(|((frontend, old), (_, new))| BackendChange { frontend, old, new });
+    before.eq(after).then(|| changes.collect())
+}
+
 /// Plans those addresses of a Service that are in a pool.
 pub(crate) fn plan_service(
     context: Context<'_>,
