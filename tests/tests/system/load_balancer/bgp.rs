@@ -75,13 +75,16 @@ fn survive_rehash(config: &str, script: &str) -> Result {
     lab.wait_direct(ROUTED_IP)?;
     wait_ping(&lab.outside(), &lab.pods[1].address().to_string())?;
     let _server = egress::configure(&lab, EGRESS_IP)?;
-    wait_until("BFD", CONDITION_TIMEOUT, || {
-        Ok(lab.status(1)?.bgp_sessions.iter().any(|it| it.bfd_up == Some(true)))
-    })?;
+    wait_bfd(&lab, 1)?;
 
     let mut held = HeldConnections::open(&lab.outside(), &both_families(ROUTED_IP)?, 1500)?;
     held.0.retain(|(reply, _)| reply.server != "a");
     held.0.extend(HeldConnections::open(&lab.pods[1].netns(), &egress::outside_servers()?, 100)?.0);
+    held.survive(|| {
+        lab.cluster.node_mut(3).restart()?;
+        wait_bfd(&lab, 3)?;
+        wait_next_hops(&lab, 3)
+    })?;
     held.survive(|| {
         let start = Instant::now();
         lab.power_off(1)?;
@@ -93,6 +96,17 @@ fn survive_rehash(config: &str, script: &str) -> Result {
     })?;
     lab.put_endpoints("bc")?;
     held.survive(|| lab.power_on(1).and_then(|()| wait_next_hops(&lab, 3))).map(drop)
+}
+
+fn wait_bfd(lab: &Lab, node: usize) -> Result {
+    wait_until("BGP and BFD", CONDITION_TIMEOUT, || {
+        Ok(lab
+            .status(node)?
+            .bgp_sessions
+            .iter()
+            .any(|it| it.established && it.bfd_up == Some(true)))
+    })
+    .map(drop)
 }
 
 fn wait_next_hops(lab: &Lab, count: usize) -> Result {
