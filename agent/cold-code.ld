@@ -21,6 +21,7 @@ SECTIONS {
         *(.text.*weft_diagnose*)
         /* Off by default */
         *(.text.*weft_services*)
+        *(.text.*weft_dns* .text.*hickory_proto* .text.*etherparse* .text.*4idna*)
         *(.text.*weft_workloads* .text.*weft_map* .text.*5dagre*)
         *(.text.*weft_balancer* .text.*weft_bgp* .text.*weft_layer2*)
         *(.text.*netgauze* .text.*9wireguard* .text.*12first_packet* .text.*8takeover*)

@@ -82,6 +82,8 @@ pub const ENCRYPTION_TABLE: u32 = 6784;
 pub const ENCRYPTION_RULE_PRIORITY: u32 = 117;
 /// Name of the nftables table, in the `inet` family.
 pub const NFT_TABLE: &str = "weft";
+/// The netfilter queue, and the NFLOG group, in which the agent reads DNS responses.
+pub const DNS_QUEUE: u16 = 6785;
 
 /// IPv4 gateway of every pod. It is link-local, and a permanent neighbor entry maps it to the
 /// bridge's MAC, which the host-side veths also have.

@@ -15,6 +15,7 @@ pub mod cluster;
 pub mod conditions;
 pub mod cpu_pin;
 pub mod datagrams;
+pub mod dns_client;
 pub mod env;
 pub mod fault_log;
 pub mod kubernetes;

@@ -6,7 +6,9 @@ import { shortName } from "./names.js";
 import { formatBytes, formatCount, formatDuration, mark, pluralize } from "./words.js";
 
 /** @param {FlowEndpoint} endpoint */
-function endpointCell({ name, address }) {
+function endpointCell(endpoint) {
+  const { address } = endpoint;
+  const name = endpoint.name ?? endpoint.dns_name;
   const label = name?.startsWith("node ") ? `node ${shortName(name.slice("node ".length))}` : name;
   return [label ?? address ?? "others", name && h("small", {}, address)];
 }

@@ -103,6 +103,7 @@ export interface FlowEndpoint {
   address: string | null;
   port: number | null;
   name: string | null;
+  dns_name?: string;
 }
 
 export interface Flow {

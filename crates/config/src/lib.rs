@@ -128,6 +128,10 @@ pub struct Config {
     pub policy_established_drop: bool,
     /// `POLICY_AUDIT`: the namespaces whose NetworkPolicies deny nothing.
     pub policy_audit: Vec<String>,
+    /// `POLICY_DNS_SERVERS`: further DNS servers whose answers count for `domainNames`.
+    pub policy_dns_servers: Vec<IpNet>,
+    /// `POLICY_DNS_MIN_TTL`: how long a resolved address stays allowed if its TTL is shorter.
+    pub policy_dns_min_ttl: Duration,
     /// True if `FLOW_HISTORY` is on, or a namespace is in audit mode.
     pub flow_history: bool,
     /// This node's own overlay address.
@@ -466,6 +470,8 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         flow_history: r.keyword("FLOW_HISTORY", [("off", false), ("on", true)])
             || !policy_audit.is_empty(),
         policy_audit,
+        policy_dns_servers: r.get("POLICY_DNS_SERVERS", Vec::new(), value::destination_cidrs),
+        policy_dns_min_ttl: r.get("POLICY_DNS_MIN_TTL", Duration::ZERO, parse_duration),
         expose_ip: r.get("EXPOSE_IP", None, |text| value::expose_ip(text, &ranges)),
         ranges,
         metrics_addr: r.get("METRICS_ADDR", None, value::listen_addr),

@@ -67,6 +67,8 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ("STATUS_ADDR", &["x", "6782", "1.2.3.4:99999"]),
     ("STATUS_UI", &["on", "pods"]),
     ("FLOW_HISTORY", &["1h"]),
+    ("POLICY_DNS_SERVERS", &["dns.example.com"]),
+    ("POLICY_DNS_MIN_TTL", &["60", "8d"]),
     ("POLICY_AUDIT", &["*", "Shop", "shop/web"]),
     ("FLOW_METRICS", &["x", "-1", "1001"]),
     ("FORWARD_ACCEPT", &["maybe", "2"]),

@@ -145,6 +145,12 @@ pub const VARS: &[Var] = &[
     Var::new("POLICY_AUDIT", "", "namespace names, separated by commas")
         .example("shop,billing")
         .help("namespaces whose NetworkPolicies are audited instead of enforced; turns on FLOW_HISTORY"),
+    Var::new("POLICY_DNS_SERVERS", "", "CIDRs of either family, separated by spaces or commas")
+        .example("192.0.2.53/32")
+        .help("DNS servers whose answers count for domainNames, besides the cluster's DNS pods and the node"),
+    Var::new("POLICY_DNS_MIN_TTL", "1m", DURATION)
+        .example("1h")
+        .help("how long domainNames allows a resolved address if its TTL is shorter"),
     Var::new("EXPOSE_IP", "", "an IP address, with or without prefix length")
         .alias(&["WEAVE_EXPOSE_IP"])
         .example("10.32.0.1/12")

@@ -193,6 +193,7 @@ impl Kube {
             fields: None,
             large: true,
             metadata_only: true,
+            labels: None,
             max_backoff: timing::MAX_VOTER_WATCH_BACKOFF,
         };
         let (update, mut updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);

@@ -1,4 +1,4 @@
-//! Holds packets in a netfilter queue (NFQUEUE) and releases them, without reading their contents.
+//! Holds packets in a netfilter queue (NFQUEUE) and releases them.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -12,7 +12,7 @@ use crate::nft::batch::nfgen_header;
 use crate::socket::{NetlinkError, NetlinkSocket, raise_receive_buffer};
 use crate::uapi::*;
 
-/// The kernel drops packets while this many are queued.
+/// The capacity of a queue.
 const MAX_QUEUED_PACKETS: u32 = 16_384;
 /// The socket buffer space that the notification about one packet may take.
 const NOTIFICATION_BYTES: usize = 1024;
@@ -26,17 +26,27 @@ pub struct PacketQueue {
 }
 
 impl PacketQueue {
-    /// Binds the queue with this number in the calling thread's network namespace.
+    /// Binds the queue with this number in the calling thread's network namespace. The reader does not
+    /// get the packets' contents. The kernel drops packets while the queue is full.
     pub fn bind(number: u16) -> Result<Self, NetlinkError> {
+        // Without this flag, the kernel would segment GSO packets.
+        Self::bind_with(number, NFQNL_COPY_META, NFQA_CFG_F_GSO)
+    }
+
+    /// Binds a queue whose reader gets whole packets. The kernel accepts packets while it is full.
+    pub fn bind_for_inspection(number: u16) -> Result<Self, NetlinkError> {
+        Self::bind_with(number, NFQNL_COPY_PACKET, NFQA_CFG_F_FAIL_OPEN)
+    }
+
+    fn bind_with(number: u16, copy_mode: u8, flags: u32) -> Result<Self, NetlinkError> {
         let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
         let configure = |w: &mut Writer| {
             nfgen_header(w, AF_UNSPEC, number);
             w.attr(NFQA_CFG_CMD, &[NFQNL_CFG_CMD_BIND, 0, 0, 0]);
-            w.attr(NFQA_CFG_PARAMS, &[0, 0, 0, 0, NFQNL_COPY_META]);
+            w.attr(NFQA_CFG_PARAMS, &[0, 0, 0, 0, copy_mode]);
             w.attr_be32(NFQA_CFG_QUEUE_MAXLEN, MAX_QUEUED_PACKETS);
-            // Without this flag, the kernel would segment GSO packets.
-            w.attr_be32(NFQA_CFG_MASK, NFQA_CFG_F_GSO);
-            w.attr_be32(NFQA_CFG_FLAGS, NFQA_CFG_F_GSO);
+            w.attr_be32(NFQA_CFG_MASK, flags);
+            w.attr_be32(NFQA_CFG_FLAGS, flags);
         };
         socket.request(nfnl_msg_type(NFNL_SUBSYS_QUEUE, NFQNL_MSG_CONFIG), configure, |_, _| {})?;
         let socket = socket.into_socket();
@@ -52,16 +62,26 @@ impl PacketQueue {
 
     /// Reads pending notifications, and returns the ID of the last packet among them.
     pub fn read_last_id(&self) -> Option<u32> {
-        let (mut buffer, mut last) = (Vec::with_capacity(NOTIFICATION_BYTES), None);
+        self.read(NOTIFICATION_BYTES, |_| {})
+    }
+
+    /// Like [`Self::read_last_id`], and calls `each` with every IP packet.
+    pub fn read_packets(&self, each: impl FnMut(&[u8])) -> Option<u32> {
+        self.read(NOTIFICATION_BYTES + usize::from(u16::MAX), each)
+    }
+
+    fn read(&self, capacity: usize, mut each: impl FnMut(&[u8])) -> Option<u32> {
+        let (mut buffer, mut last) = (Vec::with_capacity(capacity), None);
         for _ in 0..MAX_READS {
             buffer.clear();
             if self.socket.recv(&mut buffer, MSG_DONTWAIT).is_err() {
                 break;
             }
             let packets = messages(&buffer).filter(|message| message.kind != NLMSG_ERROR);
-            let ids = packets
-                .filter_map(|it| be32(attr(it.payload.get(4..)?, NFQA_PACKET_HDR)?.get(..4)?));
-            last = ids.last().or(last);
+            for body in packets.filter_map(|it| it.payload.get(4..)) {
+                last = attr(body, NFQA_PACKET_HDR).and_then(be32).or(last);
+                attr(body, NFQA_PAYLOAD).into_iter().for_each(&mut each);
+            }
         }
         last
     }

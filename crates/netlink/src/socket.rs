@@ -74,8 +74,16 @@ pub struct NetlinkSocket {
 impl NetlinkSocket {
     /// Opens a socket in the network namespace of the calling thread.
     pub fn open(protocol: isize) -> std::io::Result<Self> {
+        Self::open_with_port(protocol, None)
+    }
+
+    /// Like [`Self::open`], with the `preferred` port ID unless another socket has it.
+    pub fn open_with_port(protocol: isize, preferred: Option<u32>) -> std::io::Result<Self> {
         let mut opened = Self::open_unbound(protocol)?;
-        opened.port = opened.socket.bind_auto()?.port_number();
+        opened.port = match preferred {
+            Some(port) if opened.socket.bind(&SocketAddr::new(port, 0)).is_ok() => port,
+            _ => opened.socket.bind_auto()?.port_number(),
+        };
         opened.socket.set_rx_buf_sz(4_u32 << 20)?;
         raise_send_buffer(&opened.socket);
         Ok(opened)

@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use crate::uapi::*;
 use nix::libc::{
-    self, BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, sock_filter,
+    self, BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter,
     sock_fprog,
 };
 
@@ -28,7 +28,6 @@ fn neighbor_filter() -> [sock_filter; 9] {
     // Offsets in `struct nlmsghdr`, and in the `struct ndmsg` that follows it.
     const TYPE_OFFSET: u32 = 4;
     const STATE_OFFSET: u32 = 24;
-    let insn = |code: u32, k: u32, [jt, jf]: [u8; 2]| sock_filter { code: code as u16, jt, jf, k };
     let load = |at: u32| insn(BPF_LD | BPF_H | BPF_ABS, at, [0, 0]);
     // Classic BPF loads all numbers as big-endian.
     let is = |kind: u16, to| insn(BPF_JMP | BPF_JEQ | BPF_K, kind.to_be().into(), to);
@@ -50,6 +49,23 @@ fn neighbor_filter() -> [sock_filter; 9] {
 /// Stops the socket from receiving notifications about dynamic neighbor entries.
 pub(crate) fn ignore_dynamic_neighbors(socket: BorrowedFd<'_>) -> Result<()> {
     attach_filter(socket, &mut neighbor_filter())
+}
+
+/// Stops the socket from receiving notifications about the changes that were made through `port`.
+pub(crate) fn ignore_port(socket: BorrowedFd<'_>, port: u32) -> Result<()> {
+    // The offset of `nlmsg_pid`. All messages in a datagram belong to one transaction.
+    const PORT_OFFSET: u32 = 12;
+    let mut filter = [
+        insn(BPF_LD | BPF_W | BPF_ABS, PORT_OFFSET, [0, 0]),
+        insn(BPF_JMP | BPF_JEQ | BPF_K, port.to_be(), [1, 0]),
+        insn(BPF_RET | BPF_K, u32::MAX, [0, 0]),
+        insn(BPF_RET | BPF_K, 0, [0, 0]),
+    ];
+    attach_filter(socket, &mut filter)
+}
+
+fn insn(code: u32, k: u32, [jt, jf]: [u8; 2]) -> sock_filter {
+    sock_filter { code: code as u16, jt, jf, k }
 }
 
 /// Attaches a classic BPF filter to the socket.

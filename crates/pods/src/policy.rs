@@ -10,7 +10,7 @@ use weft_config::Config;
 use weft_host::machine;
 use weft_ipam::ledger::Ledger;
 use weft_netlink::bypass::Bypass;
-use weft_policy::engine::{AdmitError, EngineHandle, PolicyConfig, PolicyError};
+use weft_policy::engine::{AdmitError, DnsConfig, EngineHandle, PolicyConfig, PolicyError};
 use weft_policy::feed::{CACHE_FILE, cached_pod_addresses};
 use weft_policy::objects::{LocalPod, PodRef};
 use weft_policy::world::{Change, Settings};
@@ -47,7 +47,13 @@ pub fn start(
         ipv4: has_family(Family::V4),
         ipv6: has_family(Family::V6),
     };
-    let engine_config = PolicyConfig { settings, drop_established: config.policy_established_drop };
+    let dns = DnsConfig {
+        trusted_servers: config.policy_dns_servers.clone(),
+        min_ttl: config.policy_dns_min_ttl,
+        observes_all_pods: config.flow_history,
+    };
+    let engine_config =
+        PolicyConfig { settings, drop_established: config.policy_established_drop, dns };
     let engine = EngineHandle::start(engine_config, flows)?;
     if !config.policy_audit.is_empty() {
         engine.submit(vec![Change::AuditedNamespaces(config.policy_audit.clone())]);

@@ -136,7 +136,13 @@ impl NetworkPolicy {
                 let api = kube
                     .watch_client()
                     .with_agent_count(move || members.consensus.ledger().members().count());
-                feed.clone().run(api, node, cache).await;
+                let dns_pods = async {
+                    if let Some(engine) = self.policy.as_ref().filter(|_| self.config.flow_history)
+                    {
+                        weft_policy::feed::watch_dns_pods(api.clone(), engine).await;
+                    }
+                };
+                tokio::join!(feed.clone().run(api.clone(), node, cache), dns_pods);
             }
             _ => std::future::pending().await,
         }

@@ -1,6 +1,7 @@
 //! A tracked connection as network policy sees it.
 
 use std::net::IpAddr;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use weft_netlink::conntrack::uapi::{
     TCP_CONNTRACK_CLOSE_WAIT, TCP_CONNTRACK_ESTABLISHED, TCP_CONNTRACK_FIN_WAIT,
@@ -26,10 +27,17 @@ pub struct Connection {
     pub(crate) denied_on_ingress: bool,
     pub(crate) reply: Tuple,
     pub(crate) is_open_tcp: bool,
+    /// In Unix nanoseconds, if conntrack has recorded it.
+    pub(crate) start_ns: Option<u64>,
     pub(crate) key: EntryKey,
 }
 
 impl Connection {
+    pub(crate) fn opened_at(&self) -> Option<Instant> {
+        Instant::now()
+            .checked_sub((UNIX_EPOCH + Duration::from_nanos(self.start_ns?)).elapsed().ok()?)
+    }
+
     /// Returns the tuple of the packets that the local pod of a denied connection sends.
     pub(crate) fn local_tuple(&self) -> Tuple {
         if self.denied_on_ingress { self.reply } else { self.key.original }
@@ -52,6 +60,7 @@ impl From<&Entry> for Connection {
             to_node: false,
             denied_on_ingress: false,
             reply: entry.reply,
+            start_ns: entry.start_ns,
             is_open_tcp: entry.tcp.is_some_and(|tcp| OPEN_TCP_STATES.contains(&tcp.state)),
             key: entry.key(),
         }

@@ -10,6 +10,7 @@
 #[doc(hidden)]
 pub mod connection;
 mod conntrack;
+mod dns;
 pub mod engine;
 pub mod explain;
 pub mod feed;

@@ -1,26 +1,13 @@
-//! Reads denied packets from the NFLOG group. The decoder never panics, whatever its input.
+//! Decodes denied packets from the NFLOG group. The decoder never panics, whatever its input.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
-use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use nix::libc::MSG_DONTWAIT;
-
-use super::nft::LOG_GROUP;
 use super::nft::layout::{LOG_PREFIX, STRAY};
 use crate::state::Direction;
 use weft_host::rate_limit::TokenBucket;
-use weft_netlink::codec::{Writer, attr, be16, ip, messages, text};
-use weft_netlink::nft::batch::nfgen_header;
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::*;
-
-/// Maximum number of `recv` calls per `NflogReader::read`. Further messages wait in the socket, or are
-/// lost if it overflows.
-const MAX_RECVS_PER_READ: usize = 256;
+use weft_netlink::codec::{attr, be16, ip, text};
 
 /// Why a packet was denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -115,63 +102,6 @@ pub fn protocol_name(protocol: u8) -> String {
     }
 }
 
-/// A socket that is bound to the NFLOG group.
-pub(crate) struct NflogReader {
-    socket: Socket,
-    buf: Vec<u8>,
-}
-
-impl NflogReader {
-    /// Binds to the NFLOG group for denied packets in the network namespace of the calling thread.
-    pub(crate) fn open() -> Result<Self, NetlinkError> {
-        // Configure the group with acknowledged requests, then keep the same socket for reading.
-        let mut requests = NetlinkSocket::open(NETLINK_NETFILTER)?;
-        let mut batch = Writer::default();
-        let mut config = |attribute: u16, value: &[u8]| {
-            let seq = requests.next_seq();
-            batch.message(
-                nfnl_msg_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_CONFIG),
-                NLM_F_ACK,
-                seq,
-                |w| {
-                    nfgen_header(w, 0, LOG_GROUP);
-                    w.attr(attribute, value);
-                },
-            );
-        };
-        config(1, &[NFULNL_CFG_CMD_BIND]);
-        config(2, &[0, 0, 0, 128, NFULNL_COPY_PACKET, 0]);
-        // Flush after 0.1 s, or when 32 packets are queued.
-        config(4, &10_u32.to_be_bytes());
-        config(5, &32_u32.to_be_bytes());
-        if let Some(error) = requests.send(&batch)?.into_iter().next() {
-            return Err(error);
-        }
-        Ok(Self { socket: requests.into_socket(), buf: Vec::with_capacity(1 << 16) })
-    }
-
-    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
-    }
-
-    /// Returns the queued packets without blocking, up to a limit. Lost messages are not an error.
-    pub(crate) fn read(&mut self) -> Vec<DeniedPacket> {
-        let mut out = Vec::new();
-        for _ in 0..MAX_RECVS_PER_READ {
-            self.buf.clear();
-            match self.socket.recv(&mut self.buf, MSG_DONTWAIT) {
-                Ok(_) => {}
-                Err(e) if e.raw_os_error() == Some(nix::libc::ENOBUFS) => continue,
-                Err(_) => break,
-            }
-            let kind = nfnl_msg_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_PACKET);
-            let packets = messages(&self.buf).filter(|message| message.kind == kind);
-            out.extend(packets.filter_map(|message| decode(message.payload)));
-        }
-        out
-    }
-}
-
 /// Rate-limits log lines about denied packets: exponential backoff for repeats, a global limit, and
 /// a limit per source.
 #[derive(Debug, Default)]
@@ -233,6 +163,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::nft::LOG_GROUP;
+    use weft_netlink::codec::Writer;
+    use weft_netlink::nft::batch::nfgen_header;
 
     fn message(prefix: &str, packet: &[u8]) -> Vec<u8> {
         let mut w = Writer::default();

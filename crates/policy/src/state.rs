@@ -38,6 +38,9 @@ pub enum SetKind {
     Ranges,
     /// [`Element::Port`]: the destinations that a named port resolves to.
     Ports,
+    /// Pairs of a local pod and an address that it has resolved from a matching DNS name. These
+    /// elements are not part of the compiled state: the `dns` module writes them.
+    Resolved,
 }
 
 /// An element of a set. IPv4 and IPv6 elements share a set ID, and the `nft` module creates one
@@ -110,7 +113,7 @@ pub enum Direction {
 pub enum Peers {
     /// Any address.
     Any,
-    /// Members of a set of [`SetKind::Addresses`] or [`SetKind::Ranges`].
+    /// Members of a set of any kind but [`SetKind::Ports`].
     Set(SetId),
 }
 

@@ -3,7 +3,9 @@
 
 use std::net::IpAddr;
 
-use crate::state::{Action, Chain, ChainId, Element, Peers, PolicyState, Ports, Protocol, Slot};
+use crate::state::{
+    Action, Chain, ChainId, Element, Peers, PolicyState, Ports, Protocol, SetId, SetKind, Slot,
+};
 
 /// The verdict for one direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,24 +56,47 @@ pub struct Flow {
     pub port: u16,
 }
 
+/// Says whether a connection is in a set of [`SetKind::Resolved`].
+type IsResolved<'a> = &'a dyn Fn(&SetId) -> bool;
+
 impl PolicyState {
     /// Evaluates a new connection against the chains of this node. `from == to` means a hairpin
-    /// connection through a Service.
+    /// connection through a Service. No domain name matches.
     pub fn verdict(&self, from: IpAddr, to: IpAddr, flow: Flow) -> Verdict {
+        self.verdict_with_names(from, to, flow, &|_| false)
+    }
+
+    pub(crate) fn verdict_with_names(
+        &self,
+        from: IpAddr,
+        to: IpAddr,
+        flow: Flow,
+        is_resolved: IsResolved<'_>,
+    ) -> Verdict {
         let (egress, ingress) = if from == to {
             (Slot::ClusterEgress, Slot::ClusterIngress)
         } else {
             (Slot::Egress, Slot::Ingress)
         };
         Verdict {
-            egress: self.direction_verdict(self.chain(from, egress), to, to, flow),
-            ingress: self.direction_verdict(self.chain(to, ingress), from, to, flow),
+            egress: self.direction_verdict(self.chain(from, egress), to, to, flow, is_resolved),
+            ingress: self.direction_verdict(self.chain(to, ingress), from, to, flow, is_resolved),
         }
     }
 
     /// Evaluates a new connection from a pod to an address of this node. Only egress applies.
     pub fn verdict_to_node(&self, from: IpAddr, to: IpAddr, flow: Flow) -> DirectionVerdict {
-        self.direction_verdict(self.chain(from, Slot::ClusterEgress), to, to, flow)
+        self.verdict_to_node_with_names(from, to, flow, &|_| false)
+    }
+
+    pub(crate) fn verdict_to_node_with_names(
+        &self,
+        from: IpAddr,
+        to: IpAddr,
+        flow: Flow,
+        is_resolved: IsResolved<'_>,
+    ) -> DirectionVerdict {
+        self.direction_verdict(self.chain(from, Slot::ClusterEgress), to, to, flow, is_resolved)
     }
 
     fn chain(&self, own: IpAddr, slot: Slot) -> Option<&ChainId> {
@@ -84,10 +109,11 @@ impl PolicyState {
         peer: IpAddr,
         to: IpAddr,
         flow: Flow,
+        is_resolved: IsResolved<'_>,
     ) -> DirectionVerdict {
         let Some(id) = id else { return DirectionVerdict::Unrestricted };
         let Some(chain) = self.chains.get(id) else { return DirectionVerdict::Unrestricted };
-        let (rule, allowed) = self.evaluate_chain(chain, peer, to, flow);
+        let (rule, allowed) = self.evaluate_chain(chain, peer, to, flow, is_resolved);
         DirectionVerdict::Chain { chain: id.clone(), rule, allowed }
     }
 
@@ -97,9 +123,11 @@ impl PolicyState {
         peer: IpAddr,
         to: IpAddr,
         flow: Flow,
+        is_resolved: IsResolved<'_>,
     ) -> (Option<usize>, bool) {
         let matching = |rule: &crate::state::Rule| {
-            self.peers_match(&rule.peers, peer) && self.ports_match(&rule.ports, to, flow)
+            self.peers_match(&rule.peers, peer, is_resolved)
+                && self.ports_match(&rule.ports, to, flow)
         };
         if let Some(at) = chain.admin.iter().position(matching)
             && chain.admin[at].action != Action::Pass
@@ -112,9 +140,12 @@ impl PolicyState {
         }
     }
 
-    fn peers_match(&self, peers: &Peers, peer: IpAddr) -> bool {
+    fn peers_match(&self, peers: &Peers, peer: IpAddr, is_resolved: IsResolved<'_>) -> bool {
         let Peers::Set(id) = peers else { return true };
-        let Some((_, elements)) = self.sets.get(id) else { return false };
+        let Some((kind, elements)) = self.sets.get(id) else { return false };
+        if *kind == SetKind::Resolved {
+            return is_resolved(id);
+        }
         if elements.contains(&Element::Address(peer)) {
             return true;
         }

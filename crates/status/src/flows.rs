@@ -79,7 +79,9 @@ pub fn metrics(flows: &Flows) -> String {
     for flow in &flows.flows {
         let service = flow.service.as_ref().map(FlowEndpoint::label).unwrap_or_default();
         let port = flow.to.port.map(|port| port.to_string()).unwrap_or_default();
-        let labels = [flow.from.label(), flow.to.label(), service, flow.protocol.clone(), port];
+        // A series must not change its labels when a DNS name is learned.
+        let to = FlowEndpoint { dns_name: None, ..flow.to.clone() };
+        let labels = [flow.from.label(), to.label(), service, flow.protocol.clone(), port];
         let [sent, received] = flow.bytes_per_second;
         let values = match &flow.refused {
             Some(denial) => [None, None, None, Some(denial.packets as f64)],
@@ -108,8 +110,12 @@ mod tests {
     use super::*;
 
     fn sample() -> Flows {
-        let end =
-            |name: &str, port| FlowEndpoint { address: None, port, name: Some(name.to_owned()) };
+        let end = |name: &str, port| FlowEndpoint {
+            address: None,
+            port,
+            name: Some(name.to_owned()),
+            dns_name: None,
+        };
         let flow = Flow {
             from: end("shop/web", None),
             to: end("shop/db", Some(5432)),

@@ -23,11 +23,9 @@ pub fn check(
 ) -> Result<PolicyCheck, String> {
     let (policies, has_other_objects) =
         manifest.map(parse_manifest).transpose()?.unwrap_or_default();
-    let flows = Vec::from_iter(
-        history
-            .working_flows()
-            .map(|(key, record)| (key, record, history.is_denied_now(&mut preview, key, record))),
-    );
+    let flows = Vec::from_iter(history.working_flows().map(|(key, record)| {
+        (key, record, history.is_certainly_denied_now(&mut preview, key, record))
+    }));
     // `None` stands for a ClusterNetworkPolicy.
     let mut namespaces =
         BTreeSet::from_iter(preview.audited_namespaces().iter().cloned().map(Some));
@@ -51,11 +49,12 @@ pub fn check(
                 .find(|it| spec.contains(**it))
                 .map(|it| format!("selectors with the label {it} cannot be checked")),
         );
+        warnings.extend(spec.contains("domainNames").then(|| "domainNames were compared only with the name that each client last resolved to an address, not with its CNAMEs".to_owned()));
         doubts.extend(preview.add_policy(policy)?);
     }
     let (mut checked, mut denied) = (BTreeSet::new(), BTreeMap::new());
     for (key, record, was_denied) in flows {
-        let flow = (key.ends().map(|it| history.name(it)), key.format_port());
+        let flow = (key.ends().map(|it| history.name_in(record, it)), key.format_port());
         checked.insert(flow.clone());
         if !is_relevant(history.namespace(key)) {
             continue;
@@ -106,6 +105,7 @@ pub fn check(
 /// Gives the peer an address that only a rule for all addresses matches.
 fn with_arbitrary_peer(key: &FlowKey, record: &Record) -> Record {
     let mut record = record.clone();
+    record.activity.dns_name = None;
     record.sample[usize::from(key.direction == Direction::Egress)] =
         Family::of(record.sample[0]).unspecified();
     record

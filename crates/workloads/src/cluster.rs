@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_host::text::format_utc;
-use weft_policy::explain::Preview;
+use weft_policy::explain::{AssumedNames, Preview};
 use weft_policy::state::Direction;
 use weft_policy::verdict::Flow;
 use weft_proto::api::workloads::Coverage;
@@ -170,6 +170,17 @@ impl ClusterHistory {
             && self.find_denial(preview, key, record).is_some()
     }
 
+    /// Like [`Self::is_denied_now`], but false if a DNS name that was not recorded may allow the flow.
+    pub(crate) fn is_certainly_denied_now(
+        &self,
+        preview: &mut Preview,
+        key: &FlowKey,
+        record: &Record,
+    ) -> bool {
+        self.is_denied_now(preview, key, record)
+            && self.find_denial_assuming(preview, key, record, AssumedNames::Any).is_some()
+    }
+
     pub(crate) fn identity(&self, peer: Peer) -> Option<&Identity> {
         if let Peer::Pod(id) = peer { self.identities.get(&id) } else { None }
     }
@@ -183,6 +194,13 @@ impl ClusterHistory {
             Peer::External(address) => address.to_string(),
             Peer::ManyExternal => "other external addresses".to_owned(),
         }
+    }
+
+    /// Like [`Self::name`], but prefers the DNS name of an external server.
+    pub(crate) fn name_in(&self, record: &Record, peer: Peer) -> String {
+        let dns_name =
+            record.activity.dns_name.clone().filter(|_| matches!(peer, Peer::External(_)));
+        dns_name.unwrap_or_else(|| self.name(peer))
     }
 
     /// Returns the labels that all pods of each workload have.
@@ -225,6 +243,22 @@ impl ClusterHistory {
         key: &FlowKey,
         record: &Record,
     ) -> Option<String> {
+        let name = record.activity.dns_name.as_deref();
+        self.find_denial_assuming(
+            preview,
+            key,
+            record,
+            name.map_or(AssumedNames::Observed, AssumedNames::One),
+        )
+    }
+
+    fn find_denial_assuming(
+        &self,
+        preview: &mut Preview,
+        key: &FlowKey,
+        record: &Record,
+        names: AssumedNames<'_>,
+    ) -> Option<String> {
         let pods = key
             .ends()
             .into_iter()
@@ -237,6 +271,7 @@ impl ClusterHistory {
             flow,
             key.direction,
             matches!(key.peer, Peer::OwnNode(_)),
+            names,
         )
     }
 }

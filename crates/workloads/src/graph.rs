@@ -34,9 +34,13 @@ pub fn build(
         .iter()
         .filter(|(_, it)| history.now_ms.saturating_sub(it.activity.latest_ms()) <= HOUR_MS);
     for (key, record) in recent {
-        let edge = edges
-            .entry((key.ends().map(|it| vertex_key(history, it)), &key.protocol, key.port))
-            .or_default();
+        let ends = key.ends().map(|peer| match peer {
+            Peer::External(_) => {
+                Workload { name: history.name_in(record, peer), ..vertex_key(history, peer) }
+            }
+            _ => vertex_key(history, peer),
+        });
+        let edge = edges.entry((ends, &key.protocol, key.port)).or_default();
         match key.direction {
             Direction::Egress if history.is_undelivered(key) => edge.egress.add(&Activity {
                 allowed_ms: 0,

@@ -13,12 +13,13 @@ use crate::record::{FlowKey, Peer, Record};
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 /// How long flows that have worked are kept. It covers weekly CronJobs. Others are kept for an hour.
 pub(crate) const RETENTION_MS: u64 = 8 * 24 * HOUR_MS;
-/// The limits on flows that have worked. Together with the next two, they keep the history's JSON
+/// The limits on flows that have worked. Together with the next three, they keep the history's JSON
 /// below the size limit of a mesh message.
 pub(crate) const WORKING_FLOWS: Quota = Quota { per_node: 8192, per_subject: 2048 };
 /// The limits on flows that have never worked, such as those of a port scan.
 const FAILED_FLOWS: Quota = Quota { per_node: 1024, per_subject: 64 };
 const MAX_IDENTITY_BYTES: usize = 768 * 1024;
+const MAX_DNS_NAME_BYTES: usize = 128 * 1024;
 /// Maximum number of external addresses that are listed for one workload, direction and port.
 pub(crate) const MAX_EXTERNAL_PEERS: usize = 16;
 
@@ -92,9 +93,22 @@ impl History {
         for observation in observations {
             self.add_observation(observation, resolver, &mut usage);
         }
+        self.limit_dns_names();
         // A selector must also tell a workload from those that have no connections.
         for (id, identity) in &resolver.local.identities {
             self.add_identity(*id, identity, &mut usage);
+        }
+    }
+
+    /// Keeps the names in the egress flows, as far as they fit.
+    fn limit_dns_names(&mut self) {
+        let mut total = 0;
+        for (key, Record { activity, .. }) in &mut self.records {
+            activity.dns_name.take_if(|name| {
+                let is_needed = key.direction == Direction::Egress;
+                total += if is_needed { name.len() + r#""dns_name":"","#.len() } else { 0 };
+                !is_needed || total > MAX_DNS_NAME_BYTES
+            });
         }
     }
 

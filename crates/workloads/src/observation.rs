@@ -63,6 +63,11 @@ impl Observation {
         self.record.sample
     }
 
+    /// Sets the name from which the client has resolved the server's address.
+    pub fn set_dns_name(&mut self, name: Option<String>) {
+        self.record.activity.dns_name = name;
+    }
+
     /// Returns a time at which the addresses belonged to the ends of these connections.
     pub(crate) fn time_ms(&self) -> u64 {
         self.opened_ms.unwrap_or(self.record.activity.latest_ms())

@@ -77,6 +77,9 @@ pub(crate) struct Activity {
     /// The destination before DNAT.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<IpAddr>,
+    /// The name that the client last resolved to the server's address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dns_name: Option<String>,
     pub bytes_per_second: u64,
 }
 
@@ -88,6 +91,7 @@ impl Activity {
         self.allowed_ms = self.allowed_ms.max(other.allowed_ms);
         self.attempted_ms = self.attempted_ms.max(other.attempted_ms);
         self.service = other.service.or(self.service);
+        self.dns_name = other.dns_name.clone().or(self.dns_name.take());
         self.bytes_per_second = self.bytes_per_second.saturating_add(other.bytes_per_second);
     }
 

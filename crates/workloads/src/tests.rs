@@ -1,4 +1,3 @@
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use rand::prelude::*;
@@ -59,7 +58,7 @@ fn resolver(pods: &[Identity]) -> Resolver {
 fn record(resolver: &Resolver, observations: &[Observation]) -> ClusterHistory {
     let (mut history, mut cluster) = (
         History::default(),
-        ClusterHistory::new(NOW_MS, resolver.pod_cidrs.clone(), BTreeSet::new()),
+        ClusterHistory::new(NOW_MS, resolver.pod_cidrs.clone(), resolver.node_addresses.clone()),
     );
     history.update(observations, resolver, NOW_MS);
     cluster.add("n1", Ok(serde_json::from_slice(&serde_json::to_vec(&history).unwrap()).unwrap()));
@@ -288,4 +287,32 @@ fn peers_that_were_not_recorded_exactly_never_give_an_all_clear() {
         run(&clients[..MAX_EXTERNAL_PEERS]).coverage.complete && !run(&clients).coverage.complete
     );
     assert_eq!(run(&[connection(pod_ip(7), pod_ip(0), 443)]).denied[0].from, "unidentified pods");
+}
+
+/// The API server calls a webhook, which calls a pod with `hostNetwork`: otterize/network-mapper#228,
+/// otterize/network-mapper#291, inspektor-gadget#5300.
+#[test]
+fn flows_with_the_host_network_are_allowed_for_every_node() {
+    let nodes = [1, 2].map(|it| IpAddr::from([192, 0, 2, it]));
+    let resolver =
+        Resolver { node_addresses: nodes.into(), ..resolver(&[identity("hook", "app=hook")]) };
+    let with = |peer| {
+        record(&resolver, &[connection(peer, pod_ip(0), 9443), connection(pod_ip(0), peer, 9100)])
+    };
+    let yaml = suggest(&with(nodes[0]), preview(), "shop").unwrap().yaml;
+    let denials = |peer| check(&with(peer), preview(), Some(&yaml)).unwrap().denied.len();
+    assert_eq!([nodes[0], nodes[1], [192, 0, 2, 3].into()].map(denials), [0, 0, 2], "{yaml}");
+}
+
+#[test]
+fn a_stored_history_keeps_its_meaning() {
+    let resolver = resolver(&[identity("web", "app=web"), identity("db", "app=db")]);
+    let mut flows =
+        [connection(pod_ip(0), pod_ip(1), 5432), connection(pod_ip(0), [192, 0, 2, 1].into(), 443)];
+    flows[1].set_dns_name(Some("api.example.com".to_owned()));
+    let mut current = History::default();
+    current.update(&flows, &resolver, NOW_MS);
+    let stored: (History, Directory) =
+        serde_json::from_str(include_str!("../fixtures/history.json")).unwrap();
+    assert_eq!(json!(stored), json!((current, resolver.local)));
 }

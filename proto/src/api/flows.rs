@@ -73,13 +73,16 @@ pub struct FlowEndpoint {
     pub port: Option<u16>,
     /// `namespace/name` of a pod or service, or `node NAME`; absent if not known.
     pub name: Option<String>,
+    /// The name that the client last resolved to this address, if its node has seen the answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dns_name: Option<String>,
 }
 
 impl FlowEndpoint {
-    /// Returns the flow endpoint's display text: its name, else its address, else "others".
+    /// Returns the flow endpoint's display text: its name or DNS name, else its address, else "others".
     pub fn label(&self) -> String {
         let address = || self.address.map_or_else(|| "others".to_owned(), |ip| ip.to_string());
-        self.name.clone().unwrap_or_else(address)
+        self.name.as_ref().or(self.dns_name.as_ref()).cloned().unwrap_or_else(address)
     }
 }
 

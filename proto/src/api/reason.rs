@@ -142,6 +142,7 @@ reasons! {
         PeerIsSelf [KeepsOut],
         PeerSilent,
         PolicyDenied,
+        PolicyDnsFailed,
         PolicyLog,
         PolicyNotServed,
         PolicyProblem,

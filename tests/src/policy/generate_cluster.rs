@@ -58,7 +58,7 @@ impl Generator {
                 0 => json!({}),
                 1 => json!({ "planets": {} }),
                 2 if egress => json!({ "networks": ["10.0.0.0/8", "nowhere"] }),
-                3 if egress => json!({ "domainNames": ["kubernetes.io"] }),
+                3 if egress => json!({ "domainNames": ["kubernetes..io"] }),
                 _ => {
                     json!({ "namespaces": { "matchExpressions": [{ "key": "a", "operator": "In" }] } })
                 }

@@ -420,6 +420,7 @@ fn check_audit_mode(objects: &Objects, plan: &Plan) {
                         flow,
                         it,
                         false,
+                        weft_policy::explain::AssumedNames::Observed,
                     )
                     .is_none()
             });

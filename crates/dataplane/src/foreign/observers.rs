@@ -9,7 +9,7 @@ use weft_netlink::nft::batch::{ignore_enoent, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_proto::Family;
-use weft_proto::names::{NFT_TABLE, is_host_ifname};
+use weft_proto::names::{DNS_QUEUE, NFT_TABLE, is_host_ifname};
 
 use super::forward_chains::{cmp_value, expressions};
 use super::iptables_legacy;
@@ -34,8 +34,10 @@ fn parse_packet_sockets(sockets: &str) -> BTreeSet<u32> {
 /// Returns whether a program, such as Suricata, reads from an NFQUEUE. Which packets it gets is
 /// unknown.
 pub(crate) fn has_nfqueue_reader(own_queue: Option<u16>) -> bool {
-    let is_foreign =
-        |line: &str| line.split_whitespace().next().and_then(|it| it.parse().ok()) != own_queue;
+    let is_foreign = |line: &str| {
+        let number = line.split_whitespace().next().and_then(|it| it.parse().ok());
+        ![own_queue, Some(DNS_QUEUE)].contains(&number)
+    };
     std::fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_queue")
         .is_ok_and(|all| all.lines().any(is_foreign))
 }

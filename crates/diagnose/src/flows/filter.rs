@@ -30,6 +30,7 @@ mod tests {
             address: Some([10, 32, 0, last].into()),
             port: None,
             name: Some(name.to_owned()),
+            dns_name: None,
         };
         let flow = Flow { from: end(2, "node n1"), to: end(11, "shop/db-0"), ..Flow::default() };
         let matches = |filter| matches_flow(filter, &flow);

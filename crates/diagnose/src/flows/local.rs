@@ -89,7 +89,19 @@ impl LocalFlows {
         }
         let truncated = truncate(&mut flows, limit);
         fill_pod_names(&mut flows, &pods);
+        self.fill_dns_names(&mut flows).await;
         Flows { flows, truncated, notes }
+    }
+
+    /// Adds the names that local pods have resolved to the flows' servers, unless that takes too long.
+    async fn fill_dns_names(&self, flows: &mut [Flow]) {
+        let Some(policy) = &self.policy else { return };
+        let ends = |flow: &Flow| Some([flow.from.address?, flow.to.address?]);
+        let query = policy.dns_names(flows.iter().filter_map(ends).collect());
+        let names = tokio::time::timeout(POLICY_TIMEOUT, query).await.unwrap_or_default();
+        for flow in flows {
+            flow.to.dns_name = ends(flow).and_then(|it| names.get(&it)).cloned();
+        }
     }
 
     /// Calls `each` for every flow in conntrack, with the time of the snapshot in Unix milliseconds.

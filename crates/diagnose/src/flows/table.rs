@@ -199,6 +199,7 @@ impl Table {
             address: Some(address),
             port: (port != 0).then_some(port),
             name: None,
+            dns_name: None,
         };
         let seconds = self.interval.as_secs_f64().max(0.001);
         Flow {

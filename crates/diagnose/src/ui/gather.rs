@@ -120,8 +120,16 @@ mod tests {
         let name = (node == "n1").then(|| "shop/web".to_owned());
         Flow {
             node: node.to_owned(),
-            from: FlowEndpoint { address: Some([10, 32, 0, 1].into()), port: None, name },
-            to: FlowEndpoint { address: Some([10, 32, 1, 1].into()), port: Some(port), name: None },
+            from: FlowEndpoint {
+                address: Some([10, 32, 0, 1].into()),
+                name,
+                ..FlowEndpoint::default()
+            },
+            to: FlowEndpoint {
+                address: Some([10, 32, 1, 1].into()),
+                port: Some(port),
+                ..FlowEndpoint::default()
+            },
             answered: rate > 0.0,
             bytes_per_second: [rate, 0.0],
             ..Flow::default()

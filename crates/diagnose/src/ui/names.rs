@@ -170,7 +170,9 @@ pub(super) async fn resolve_service_names(ui: &WebUi, flows: &mut Flows) {
         }
     }
     for Flow { node, service, .. } in &mut flows.flows {
-        let Some(FlowEndpoint { address: Some(address), port, name }) = service else { continue };
+        let Some(FlowEndpoint { address: Some(address), port, name, .. }) = service else {
+            continue;
+        };
         *name = match nodes.name(*address, node) {
             // The address is a node's, so the port is a NodePort or a host port.
             Some(node) => {

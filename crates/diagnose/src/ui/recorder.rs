@@ -74,6 +74,13 @@ async fn update(
         .await
         .map_err(|it| it.to_string())?
         .map_err(|it| format!("cannot record flows in nftables: {it}"))?;
+    if let Some(why) = loss {
+        lock(&local.recorded).history.report_loss(why, machine::now_ms());
+    }
+    if let Err(why) = local.require_synced() {
+        lock(&local.recorded).history.stale_reason = Some(why.to_string());
+        return Ok(());
+    }
     ui.flows
         .for_each_tracked(|flow, at_ms| observations.extend(Observation::from_flow(flow, at_ms)))
         .await?;
@@ -82,15 +89,11 @@ async fn update(
     observations
         .extend(denials.iter().filter_map(|it| Observation::from_flow(it, machine::now_ms())));
 
-    if let Err(why) = local.require_synced() {
-        lock(&local.recorded).history.stale_reason = Some(why.to_string());
-        return Ok(());
-    }
+    let names =
+        local.policy.dns_names(observations.iter().map(Observation::addresses).collect()).await;
+    observations.iter_mut().for_each(|it| it.set_dns_name(names.get(&it.addresses()).cloned()));
     let resolver = build_resolver(ui, local, &observations).await;
-
-    let (history, now_ms) = (&mut lock(&local.recorded).history, machine::now_ms());
-    history.update(&observations, &resolver, now_ms);
-    loss.into_iter().for_each(|why| history.report_loss(why, now_ms));
+    lock(&local.recorded).history.update(&observations, &resolver, machine::now_ms());
     Ok(())
 }
 

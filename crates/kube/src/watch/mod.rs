@@ -45,6 +45,8 @@ pub struct Collection {
     pub resource: &'static str,
     /// Field selector.
     pub fields: Option<String>,
+    /// Label selector.
+    pub labels: Option<String>,
     /// Whether the collection is too large for one response. It is then listed in pages, bypassing
     /// the server's cache, which does not support paging.
     pub large: bool,
@@ -63,6 +65,7 @@ impl Collection {
             alternate_path: None,
             resource: path.rsplit('/').next().unwrap_or_default(),
             fields: None,
+            labels: None,
             large: true,
             metadata_only: false,
             max_backoff: DEFAULT_MAX_BACKOFF,
@@ -201,6 +204,7 @@ where
     let first = page.is_none();
     let mut params = ListParams { continue_token: page, ..ListParams::default() };
     params.field_selector.clone_from(&collection.fields);
+    params.label_selector.clone_from(&collection.labels);
     if collection.large {
         params = params.limit(cursor.page_size());
     } else if any {
@@ -270,6 +274,7 @@ where
     let seconds = MAX_WATCH_DURATION_S / 2 + rand::random_range(0..MAX_WATCH_DURATION_S / 2);
     let mut params = WatchParams::default().timeout(seconds);
     params.field_selector.clone_from(&collection.fields);
+    params.label_selector.clone_from(&collection.labels);
     let request = Request::new(collection.path);
     let request = match collection.metadata_only {
         true => request.watch_metadata(&params, from),

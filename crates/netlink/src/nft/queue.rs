@@ -1,6 +1,7 @@
 //! The expressions that send a packet to a netfilter queue.
 
 use super::expr::Rule;
+use crate::uapi::NFT_QUEUE_FLAG_BYPASS;
 
 /// A way to queue packets. A kernel may have either one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,13 +15,25 @@ pub enum QueueExpression {
 impl Rule {
     /// Sends the packet to the queue with this number, or drops it if no process has bound that.
     pub fn queue(self, expression: QueueExpression, number: u16) -> Self {
+        self.queue_with_flags(expression, number, 0)
+    }
+
+    /// Like [`Self::queue`], but accepts the packet if no process has bound the queue.
+    pub fn queue_or_accept(self, expression: QueueExpression, number: u16) -> Self {
+        self.queue_with_flags(expression, number, NFT_QUEUE_FLAG_BYPASS)
+    }
+
+    fn queue_with_flags(self, expression: QueueExpression, number: u16, flags: u16) -> Self {
         match expression {
-            QueueExpression::Native => self.expr("queue", |w| w.attr(1, &number.to_be_bytes())),
+            QueueExpression::Native => self.expr("queue", |w| {
+                w.attr(1, &number.to_be_bytes());
+                w.attr(3, &flags.to_be_bytes());
+            }),
             QueueExpression::Xtables => self.expr("target", |w| {
                 w.attr_str(1, "NFQUEUE");
                 w.attr_be32(2, 3);
                 // A `struct xt_NFQ_info_v3`: the first queue, the number of queues, flags, padding.
-                w.attr(3, [number, 1, 0, 0].map(u16::to_ne_bytes).as_flattened());
+                w.attr(3, [number, 1, flags, 0].map(u16::to_ne_bytes).as_flattened());
             }),
         }
     }

@@ -22,20 +22,22 @@ use weft_proto::api::{PolicyPod, PolicyTable};
 use super::shared::{Command, Shared};
 use super::{PolicyConfig, PolicyError};
 use crate::conntrack::{self, ScanRequest};
+use crate::dns::{self, DnsObserver};
 use crate::engine::drop_counters::DropCounters;
-use crate::nflog::{DeniedPacket, NflogReader};
-use crate::nft::elements::key_address;
+use crate::nflog::{self, DeniedPacket};
+use crate::nft::elements::{key_address, resolved_set_id};
 use crate::nft::layout::{Families, layout};
 use crate::nft::model::{Edit, Observed, diff};
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
-use crate::nft::{TABLE, kernel};
+use crate::nft::{LOG_GROUP, TABLE, kernel};
 use crate::objects::{LocalPod, Problem, Text};
 use crate::world::World;
 use weft_host::lock;
 use weft_host::rate_limit::{LogDedup, LogSampler};
 use weft_netlink::bypass::Bypass;
 use weft_netlink::events::{Events, Source};
+use weft_netlink::nflog::NflogReader;
 use weft_netlink::nft::batch::is_for_table;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread;
@@ -134,6 +136,7 @@ pub(super) struct Driver {
     pub(crate) inputs: PolicyInputs,
     pub(crate) rules: TableState,
     pub(crate) conntrack: ConntrackScanner,
+    pub(crate) dns: DnsObserver,
     pub(crate) diagnostics: Diagnostics,
     pub(crate) schedule: Schedule,
 }
@@ -160,7 +163,7 @@ impl Driver {
         let stats = Arc::new(std::sync::Mutex::default());
         let now = Instant::now();
         let mut driver = Self {
-            config,
+            dns: DnsObserver::new(config.dns.clone()),
             shared,
             stop: false,
             bypass: bypass.clone(),
@@ -190,19 +193,26 @@ impl Driver {
                 reconciled_at: now,
                 report_at: Some(now),
             },
+            config,
         };
         driver.rules.table.in_sync = true;
         // Take a baseline, so that only denials during this run are counted. If this read fails,
         // the next one takes the baseline.
         let _ = driver.diagnostics.drop_counters.read(&mut driver.sockets.nft);
         driver.open_log();
+        if driver.rules.observed.sets.keys().any(|it| resolved_set_id(it).is_some()) {
+            driver
+                .dns
+                .adopt_grants(&mut driver.inputs.world.resolved)
+                .map_err(|e| nftables_error("read the resolved addresses", &e))?;
+        }
         driver.conntrack.requests =
             Some(driver.start_conntrack_scanner(bypass).map_err(open("start a thread"))?);
         Ok(driver)
     }
 
     fn open_log(&mut self) {
-        match NflogReader::open() {
+        match NflogReader::open(LOG_GROUP) {
             Ok(reader) => (self.sockets.log, self.sockets.log_error) = (Some(reader), None),
             Err(error) => self.sockets.log_error = Some(error.to_string()),
         }
@@ -251,17 +261,15 @@ impl Driver {
     }
 
     fn run_once(&mut self) -> Result<(), PolicyError> {
-        let [wakeup, events, log] = self.wait()?;
+        let [wakeup, events, log, dns] = self.wait()?;
+        if dns {
+            self.dns.read_responses(&mut self.inputs.world.resolved);
+        }
         if wakeup {
             self.process_inbox();
         }
         let now = Instant::now();
-        if events
-            && self
-                .sockets
-                .events
-                .drain(&[self.sockets.nft.port()], |_, payload| is_for_table(payload, TABLE))
-        {
+        if events && self.read_notifications() {
             self.schedule.reconcile_at = self
                 .schedule
                 .reconcile_at
@@ -287,23 +295,43 @@ impl Driver {
             self.reconcile_full()?;
         }
         if self.schedule.report_at.is_some_and(|at| now >= at) {
+            self.dns.expire_grants_and_retry(&mut self.inputs.world.resolved);
             self.publish_report();
         }
         Ok(())
     }
 
-    fn wait(&self) -> Result<[bool; 3], PolicyError> {
+    /// Reads the nftables notifications. Returns true if another program may have changed the table.
+    fn read_notifications(&mut self) -> bool {
+        let ([responses, grants], mut has_dns_table_changed) = (self.dns.netlink_ports(), false);
+        let mut has_changed = false;
+        let has_overflowed = self.sockets.events.drain(
+            &[self.sockets.nft.port(), responses, grants],
+            |_, payload| {
+                has_dns_table_changed |= is_for_table(payload, dns::table::TABLE);
+                has_changed |= is_for_table(payload, TABLE);
+                false
+            },
+        );
+        if has_dns_table_changed || has_overflowed {
+            self.dns.verify_table(has_dns_table_changed);
+        }
+        has_changed || has_overflowed
+    }
+
+    fn wait(&self) -> Result<[bool; 4], PolicyError> {
         let due = self.schedule.reconcile_at.min(self.schedule.generation_check_at);
         let due = self.schedule.report_at.map_or(due, |at| at.min(due));
         let log = self.sockets.log.as_ref().map_or(self.sockets.events.fd(), NflogReader::fd);
-        let fds = [self.sockets.wakeup.as_fd(), self.sockets.events.fd(), log];
+        let [dns_queue, dns_log] = self.dns.fds().map(|fd| fd.unwrap_or(self.sockets.events.fd()));
+        let fds = [self.sockets.wakeup.as_fd(), self.sockets.events.fd(), log, dns_queue, dns_log];
         let mut fds = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         thread::poll(&mut fds, due).map_err(|e| PolicyError::Netlink {
             what: "wait for events".to_owned(),
             why: e.to_string(),
         })?;
-        let [wakeup, events, log] = fds.map(|fd| fd.any().unwrap_or(false));
-        Ok([wakeup, events, log && self.sockets.log.is_some()])
+        let [wakeup, events, log, dns_queue, dns_log] = fds.map(|fd| fd.any().unwrap_or(false));
+        Ok([wakeup, events, log && self.sockets.log.is_some(), dns_queue || dns_log])
     }
 
     /// Clears the error state after the table has been brought in sync.
@@ -358,6 +386,9 @@ impl Driver {
         self.rules.table.longest_us = self.rules.table.longest_us.max(elapsed_us);
         self.rules.verified_generation = None;
         tracing::debug!(elements = edit.element_count(), us = elapsed_us, "transaction");
+        if edit.new_sets.keys().chain(&edit.old_sets).any(|it| resolved_set_id(it).is_some()) {
+            self.dns.reconcile_grants(&mut self.inputs.world.resolved);
+        }
         Ok(())
     }
 
@@ -401,6 +432,9 @@ impl Driver {
                     }
                     self.rules.converged = true;
                     self.rules.table.in_sync = true;
+                    if self.inputs.world.resolved.has_sets() {
+                        self.dns.reconcile_grants(&mut self.inputs.world.resolved);
+                    }
                     self.clear_failure();
                     self.report_soon();
                     return Ok(());
@@ -449,7 +483,7 @@ impl Driver {
     }
 
     fn log_drops(&mut self, now: Instant) {
-        let drops = self.sockets.log.as_mut().map(NflogReader::read).unwrap_or_default();
+        let drops = self.sockets.log.as_mut().map(|it| it.read(nflog::decode)).unwrap_or_default();
         let peers = drops.iter().filter_map(DeniedPacket::peer);
         self.shared.lookup_queue.add(peers.filter(|ip| self.is_unknown_address(*ip)));
         for drop in drops {

@@ -1,6 +1,6 @@
 //! The interface through which the rest of the agent talks to the policy thread.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -215,6 +215,14 @@ impl EngineHandle {
         lock(&self.shared().inbox).commands.push(Command::RecentDenials(reply_tx));
         self.shared().wake();
         reply_rx.await.map_err(|_| PolicyError::Stopped)
+    }
+
+    /// Returns the known DNS name for each pair of a local client and a server.
+    pub async fn dns_names(&self, pairs: Vec<[IpAddr; 2]>) -> BTreeMap<[IpAddr; 2], String> {
+        let look_up = move |world: &World| {
+            pairs.into_iter().filter_map(|it| Some((it, world.dns_name(it[0], it[1])?))).collect()
+        };
+        self.with_world(look_up).await.unwrap_or_default()
     }
 
     /// Explains which policies and rules decide a connection.

@@ -14,6 +14,7 @@ mod recent_denials;
 mod report;
 mod shared;
 
+pub use crate::dns::DnsConfig;
 pub use handle::EngineHandle;
 pub use report::{ConntrackStats, PolicyReport};
 pub use shared::PodLookup;
@@ -25,13 +26,15 @@ use crate::world::Settings;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
 /// Configuration of the policy engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyConfig {
     /// The address families (until [`EngineHandle::set_families`] changes them) and the treatment
     /// of unknown pods.
     pub settings: Settings,
     /// Whether to terminate established connections that a change denies.
     pub drop_established: bool,
+    /// How DNS responses are read.
+    pub dns: DnsConfig,
 }
 
 /// An error of the policy engine.
@@ -76,8 +79,7 @@ pub enum AdmitError {
     Timeout(String),
 }
 
-/// Removes the policy table from the network namespace of the calling thread. Returns true if the
-/// table existed.
+/// Removes the policy tables from the calling thread's network namespace. Returns true if one existed.
 pub fn remove() -> Result<bool, PolicyError> {
     let failed = |why: NetlinkError| PolicyError::Nftables {
         what: format!("remove table {TABLE}"),
@@ -88,5 +90,5 @@ pub fn remove() -> Result<bool, PolicyError> {
     if existed {
         kernel::remove(&mut nft).map_err(failed)?;
     }
-    Ok(existed)
+    Ok(crate::dns::table::remove().map_err(failed)? || existed)
 }

@@ -104,6 +104,14 @@ impl Driver {
                  until it succeeds",
             ));
         }
+        out.extend(self.dns.problem().map(|why| {
+            Condition::new(
+                Health::Degraded,
+                Reason::PolicyDnsFailed,
+                format!("cannot learn addresses from DNS answers: {why}"),
+                "see `agent explain PolicyDnsFailed`",
+            )
+        }));
         if let Some(why) = &self.sockets.log_error {
             out.push(Condition::new(
                 Health::Ok,

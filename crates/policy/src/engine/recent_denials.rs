@@ -65,7 +65,7 @@ impl RecentDenials {
             let port = drop.ports.map(|(_, to)| to);
             Flow {
                 from: FlowEndpoint { address: Some(drop.from), ..FlowEndpoint::default() },
-                to: FlowEndpoint { address: Some(drop.to), port, name: None },
+                to: FlowEndpoint { address: Some(drop.to), port, ..FlowEndpoint::default() },
                 protocol: protocol_name(drop.protocol),
                 refused: Some(FlowDenial {
                     direction: direction.to_owned(),

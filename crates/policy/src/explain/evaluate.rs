@@ -1,23 +1,38 @@
 //! Evaluates a connection directly against the policy objects, independently of the compiled state.
 
 use std::net::IpAddr;
+use std::time::Instant;
 
 use super::nearest::{self, RuleMatch};
 use super::query::{Endpoint, ExplainQuery, PortSpec};
 use super::{ExplainError, Explanation, Reason, Side};
+use crate::objects::domain::{matching_patterns, may_name_pods};
 use crate::objects::network::{Namespaces, Peer, Port};
 use crate::objects::{ClusterPolicy, NamedPort, Pod, PolicyRef, Tier};
 use crate::state::{Action, Direction, Protocol, Slot};
 use crate::verdict::Flow;
 use crate::world::compile::{self, SelectedPolicies};
+use crate::world::resolved::{Grant, set_of_pattern};
 use crate::world::{Missing, World};
 use weft_proto::settings::UnknownPods;
+
+/// The DNS names from which a client is assumed to have resolved its destination.
+#[derive(Debug, Clone, Copy)]
+pub enum AssumedNames<'a> {
+    /// Those in the unexpired answers that this node has seen.
+    Observed,
+    /// Only this name.
+    One(&'a str),
+    /// Whichever name a rule asks for.
+    Any,
+}
 
 /// A connection under evaluation.
 pub(super) struct Connection<'a> {
     world: &'a World,
     /// Why NetworkPolicy does not apply to the connection, if it does not.
     exempt: Option<Reason>,
+    pub names: AssumedNames<'a>,
     from: IpAddr,
     /// All addresses of the source, if it is a node. Pods on other nodes see its overlay address,
     /// and an `ipBlock` that contains any of these addresses matches the node.
@@ -46,7 +61,7 @@ impl World {
                 |all: &[IpAddr]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             return Err(ExplainError::FamilyMismatch(list(&sources), list(&destinations)));
         };
-        let connection =
+        let mut connection =
             self.connection([from, to], Flow { protocol: Some(protocol), port }, *one_node);
         let egress = connection.explain_direction(Direction::Egress);
         let ingress = connection.explain_direction(Direction::Ingress);
@@ -58,8 +73,23 @@ impl World {
                     .to_owned(),
             );
         }
+        connection.names = AssumedNames::Any;
+        let depends_on_dns = !egress.allowed
+            && ingress.allowed
+            && connection.explain_direction(Direction::Egress).allowed;
+        let unknown = depends_on_dns && self.known.lease_at(from).is_none();
+        notes.extend(depends_on_dns.then(|| {
+            let state = if unknown {
+                "run this command on the pod's node to find out"
+            } else {
+                "this node has seen no such answer, or its TTL has expired"
+            };
+            format!(
+                "`domainNames` allows this if the pod has resolved a matching name to {to}; {state}"
+            )
+        }));
         let protocol = protocol.name().to_owned();
-        Ok(Explanation { allowed, unknown: false, egress, ingress, protocol, port, notes })
+        Ok(Explanation { allowed, unknown, egress, ingress, protocol, port, notes })
     }
 
     pub(super) fn connection(
@@ -74,7 +104,16 @@ impl World {
             (false, false) => None,
         };
         let source_node_addresses = self.known.node_addresses(from);
-        Connection { world: self, exempt, from, source_node_addresses, to, protocol, port }
+        Connection {
+            world: self,
+            exempt,
+            names: AssumedNames::Observed,
+            from,
+            source_node_addresses,
+            to,
+            protocol,
+            port,
+        }
     }
 
     /// Resolves a port number or name to a protocol and number.
@@ -144,7 +183,7 @@ impl World {
         }
     }
 
-    fn owner(&self, address: IpAddr) -> Option<&Pod> {
+    pub(crate) fn owner(&self, address: IpAddr) -> Option<&Pod> {
         self.known.pod(self.known.addresses.get(&address)?.owner.as_ref()?)
     }
 }
@@ -341,8 +380,9 @@ impl Connection<'_> {
             return RuleMatch { peer: true, port: ports_match(destination_pod) };
         };
         let mut fits = peers.iter().map(|one| {
-            // A node has no named ports.
-            let destination_pod = destination_pod.filter(|_| !matches!(one, Peer::Nodes(_)));
+            // These have no named ports.
+            let destination_pod =
+                destination_pod.filter(|_| !matches!(one, Peer::Nodes(_) | Peer::Domain(_)));
             RuleMatch {
                 peer: self.peer_matches(one, peer, policy_namespace, direction),
                 port: ports_match(destination_pod),
@@ -370,6 +410,18 @@ impl Connection<'_> {
                     || direction == Direction::Ingress
                         && self.source_node_addresses.iter().any(within)
             }
+            Peer::Domain(pattern) => match self.names {
+                AssumedNames::Observed => {
+                    let grant = Grant {
+                        set: set_of_pattern(pattern.clone()),
+                        client: self.from,
+                        server: address,
+                    };
+                    self.world.resolved.expiry(&grant).is_some_and(|at| at > Instant::now())
+                }
+                AssumedNames::One(name) => matching_patterns(name).any(|it| it == *pattern),
+                AssumedNames::Any => self.world.pod_at(address).is_none() || may_name_pods(pattern),
+            },
             Peer::Nodes(selector) => {
                 let underlay = known.overlay.get(&address).into_iter().flatten();
                 let all: Vec<IpAddr> = underlay.copied().chain([address]).collect();

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
+pub use evaluate::AssumedNames;
 pub use nearest::NearestRule;
 pub use preview::Preview;
 pub use query::{Endpoint, ExplainQuery, ParseEndpointError, ParsePortError, PortSpec};

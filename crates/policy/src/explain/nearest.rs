@@ -95,6 +95,7 @@ fn describe_peer(peer: &Peer, policy_namespace: &str) -> String {
                 describe_selector("namespaces", namespaces)
             )
         }
+        Peer::Domain(pattern) => pattern.to_string(),
         Peer::Nodes(nodes) => describe_selector("nodes", nodes),
         Peer::IpBlock(net, except) if except.is_empty() => net.to_string(),
         Peer::IpBlock(net, except) => {

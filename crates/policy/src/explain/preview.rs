@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
+use super::evaluate::AssumedNames;
 use crate::objects::network::Peer;
 use crate::objects::{ClusterPolicy, Namespace, NetworkPolicy, Pod};
 use crate::state::Direction;
@@ -103,14 +104,16 @@ impl Preview {
         flow: Flow,
         direction: Direction,
         pod_and_own_node: bool,
+        names: AssumedNames<'_>,
     ) -> Option<String> {
         if pods.iter().any(|it| self.world.known.namespace_labels(&it.key.namespace).is_none()) {
             return None;
         }
         let removals = pods.iter().map(|it| Change::PodGone(it.key.clone())).collect();
         self.world.apply_all(pods.into_iter().map(Change::Pod).collect());
-        let side =
-            self.world.connection(addresses, flow, pod_and_own_node).explain_direction(direction);
+        let mut connection = self.world.connection(addresses, flow, pod_and_own_node);
+        connection.names = names;
+        let side = connection.explain_direction(direction);
         self.world.apply_all(removals);
         (!side.allowed).then(|| side.reason.describe("", ""))
     }

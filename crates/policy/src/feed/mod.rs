@@ -16,6 +16,7 @@ mod cache_writer;
 mod core;
 mod crd_discovery;
 mod crd_upgrade;
+mod dns_pods;
 mod foreign_pods;
 mod health;
 mod item;
@@ -51,6 +52,7 @@ use weft_kube::watch::{self, Collection, ObservedClient, Update, Versioned};
 
 pub use cache::cached_pod_addresses;
 pub use cache_writer::CACHE_FILE;
+pub use dns_pods::watch_dns_pods;
 pub use health::FeedStatus;
 
 /// Capacity of the channel from the watches to the feed. Further events wait in the TCP connection.
@@ -435,6 +437,7 @@ fn collection(source: Source, node: &str) -> Collection {
         fields,
         large: matches!(source, Source::OtherPods | Source::Nodes),
         metadata_only: false,
+        labels: None,
         max_backoff: MAX_WATCH_BACKOFF,
     }
 }

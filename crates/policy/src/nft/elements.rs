@@ -39,8 +39,14 @@ pub(crate) fn set_name(kind: SetKind, family: Family, id: &SetId) -> String {
         SetKind::Addresses => "pods",
         SetKind::Ranges => "blocks",
         SetKind::Ports => "ports",
+        SetKind::Resolved => "resolved",
     };
     format!("{base}{}-{}", family.version(), id.0)
+}
+
+/// Reverses [`set_name`] for a set of [`SetKind::Resolved`].
+pub(crate) fn resolved_set_id(name: &str) -> Option<SetId> {
+    Some(SetId(name.strip_prefix("resolved")?.split_once('-')?.1.into()))
 }
 
 /// Returns `in` or `out`.
@@ -69,6 +75,8 @@ pub(crate) fn shape(kind: SetKind, family: Family) -> Shape {
     };
     match kind {
         SetKind::Addresses => plain,
+        // Reconciliation leaves the elements of a dynamic set alone.
+        SetKind::Resolved => Shape { flags: NFT_SET_EVAL, ..pair_set(family) },
         SetKind::Ranges => Shape { flags: NFT_SET_INTERVAL, ..plain },
         SetKind::Ports => Shape {
             key_type: concat(&[plain.key_type, PROTO, PORT]),

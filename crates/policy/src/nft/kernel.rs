@@ -189,18 +189,22 @@ fn read_once(socket: &mut NetlinkSocket) -> Result<Observed, NetlinkError> {
         return Ok(out);
     }
     out.chains = read_chains(socket, TABLE)?;
-    let ask = |w: &mut Writer| write_table_query(w, TABLE);
-    ignore_enoent(socket.dump_nft(NFT_MSG_GETSET, ask, |_, payload| {
-        if let Some((name, shape)) = attrs_for_table(payload, TABLE).and_then(parse_set) {
-            out.sets.insert(name, Set { shape, elements: Elements::new() });
-        }
-    }))?;
-    for (name, set) in &mut out.sets {
-        if !set.shape.is_dynamic() {
-            set.elements = elements(socket, name, parse_element)?.into_iter().collect();
-        }
+    for (name, shape) in read_set_shapes(socket)? {
+        let found =
+            if shape.is_dynamic() { Vec::new() } else { elements(socket, &name, parse_element)? };
+        out.sets.insert(name, Set { shape, elements: Elements::from_iter(found) });
     }
     Ok(out)
+}
+
+pub(crate) fn read_set_shapes(
+    socket: &mut NetlinkSocket,
+) -> Result<BTreeMap<String, Shape>, NetlinkError> {
+    let (query, mut shapes) = (|w: &mut Writer| write_table_query(w, TABLE), BTreeMap::new());
+    ignore_enoent(socket.dump_nft(NFT_MSG_GETSET, query, |_, payload| {
+        shapes.extend(attrs_for_table(payload, TABLE).and_then(parse_set));
+    }))?;
+    Ok(shapes)
 }
 
 pub fn parse_set(body: &[u8]) -> Option<(String, Shape)> {
@@ -219,7 +223,7 @@ pub fn parse_set(body: &[u8]) -> Option<(String, Shape)> {
 }
 
 /// Returns all elements of a set.
-fn elements<T>(
+pub(crate) fn elements<T>(
     socket: &mut NetlinkSocket,
     set: &str,
     parse: impl Fn(&[u8]) -> Option<T>,

@@ -354,10 +354,16 @@ fn encode_rule(
         };
         if let Peers::Set(id) = &rule.peers {
             let kind = kinds(id)?;
-            out = out
-                .family(family)
-                .load_address(direction == Direction::Ingress, family, REG)
-                .lookup(&set_name(kind, family, id), REG, None);
+            out = out.family(family);
+            out = match kind {
+                SetKind::Resolved => out.load_address(true, family, REG).load_address(
+                    false,
+                    family,
+                    REG + address_registers(family),
+                ),
+                _ => out.load_address(direction == Direction::Ingress, family, REG),
+            };
+            out = out.lookup(&set_name(kind, family, id), REG, None);
         }
         if let Ports::PerDestination(id) = &rule.ports {
             let words = address_registers(family);

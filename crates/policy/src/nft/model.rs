@@ -36,8 +36,7 @@ impl Shape {
         self.flags & NFT_SET_INTERVAL != 0
     }
 
-    /// Returns true if the kernel fills the set from packets. Its elements are not part of the
-    /// policy.
+    /// Returns true if the set is filled from packets, so that its elements are not part of the policy.
     pub(crate) fn is_dynamic(self) -> bool {
         self.flags & NFT_SET_EVAL != 0
     }

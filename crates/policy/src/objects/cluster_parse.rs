@@ -6,12 +6,16 @@ use serde::{Deserialize, Deserializer, de};
 use serde_json::Value;
 
 use super::cluster::{ClusterPolicy, ClusterRule, Tier};
+use super::domain::parse_pattern;
 use super::json::Meta;
 use super::network::{Namespaces, Peer, Port};
 use super::parser::{Fields, ParseResult, PolicyParser};
 use super::problem::{PolicyKind, PolicyRef};
 use crate::objects::selector::Selector;
 use crate::state::{Action, Protocol};
+
+/// The API's limit for one `domainNames` list.
+const MAX_DOMAIN_NAMES: usize = 25;
 
 impl<'de> Deserialize<'de> for ClusterPolicy {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
@@ -179,7 +183,7 @@ fn parse_rule(
         ClusterRule { index, name: name.map(Into::into), action, peers: None, ports: None };
     let peers =
         parse_list(parser, fields.get(list), &format!("{field}.{list}"), |parser, value, field| {
-            parse_peer(parser, value, field, list == "to")
+            parse_peer(parser, value, field, list == "to", action)
         });
     if peers.valid.is_empty() && peers.invalid == 0 {
         parser.report(
@@ -189,18 +193,19 @@ fn parse_rule(
         );
     }
     let understood_peers = understood && peers.invalid == 0 && !peers.valid.is_empty();
-    let to_nodes = peers.valid.iter().flatten().any(|peer| matches!(peer, Peer::Nodes(_)));
+    let lacks_named_ports =
+        peers.valid.iter().flatten().any(|peer| matches!(peer, Peer::Nodes(_) | Peer::Domain(_)));
     rule.peers = Some(peers.valid.into_iter().flatten().collect());
     let protocols = fields.get("protocols");
     let ports = parse_list(parser, protocols, &format!("{field}.protocols"), parse_protocol);
     let mut understood_ports =
         ports.invalid == 0 && (protocols.is_none() || !ports.valid.is_empty());
-    if to_nodes && ports.valid.iter().any(|port| matches!(port, Port::Named(..))) {
+    if lacks_named_ports && ports.valid.iter().any(|port| matches!(port, Port::Named(..))) {
         understood_ports = false;
         parser.report(
             &format!("{field}.protocols"),
-            "nodes have no named ports",
-            "use the port number, or a separate rule for the nodes",
+            "nodes and domain names have no named ports",
+            "use the port number, or a separate rule for these peers",
         );
     }
     if protocols.is_some() {
@@ -252,6 +257,7 @@ fn parse_peer(
     value: &Value,
     field: &str,
     egress: bool,
+    action: Action,
 ) -> ParseResult<Vec<Peer>> {
     let known: &[&str] = if egress {
         &["namespaces", "pods", "nodes", "networks", "domainNames"]
@@ -264,7 +270,7 @@ fn parse_peer(
         return parser.reject(
             field,
             "exactly one kind of peer is required",
-            "set one of namespaces, pods, nodes and networks",
+            "set one of namespaces, pods, nodes, networks and domainNames",
         );
     };
     let value = fields.get(name).unwrap_or(&Value::Null);
@@ -288,12 +294,39 @@ fn parse_peer(
             }
             Ok(peers)
         }
+        _ if action == Action::Accept => parse_domain_names(parser, value, &field),
         _ => parser.reject(
             &field,
-            "domain names are not supported: they match nothing in an Accept rule",
-            "use networks instead",
+            "only Accept rules can have domain names: this rule denies everything",
+            "accept the names that are needed, and deny other destinations in a later rule",
         ),
     }
+}
+
+fn parse_domain_names(
+    parser: &mut PolicyParser,
+    value: &Value,
+    field: &str,
+) -> ParseResult<Vec<Peer>> {
+    let listed = parser.list(Some(value), field)?;
+    if !(1..=MAX_DOMAIN_NAMES).contains(&listed.len()) {
+        return parser.reject(
+            field,
+            "too few or too many names",
+            &format!("list 1 to {MAX_DOMAIN_NAMES} names in each peer"),
+        );
+    }
+    let names = parse_list(parser, Some(value), field, |parser, value, field| {
+        match value.as_str().and_then(parse_pattern) {
+            Some(pattern) => Ok(Peer::Domain(pattern)),
+            None => parser.reject(
+                field,
+                "invalid domain name",
+                "write it like api.example.com or *.example.com",
+            ),
+        }
+    });
+    Ok(names.valid)
 }
 
 fn parse_protocol(parser: &mut PolicyParser, value: &Value, field: &str) -> ParseResult<Port> {

@@ -7,6 +7,7 @@
 
 pub(crate) mod cluster;
 mod cluster_parse;
+pub(crate) mod domain;
 mod json;
 pub(crate) mod network;
 mod network_parse;

@@ -42,6 +42,8 @@ pub enum Peer {
     IpBlock(IpNet, Vec<IpNet>),
     /// The addresses of the nodes that match the selector.
     Nodes(Selector),
+    /// The addresses that the client has resolved from names that match this pattern.
+    Domain(Text),
 }
 
 /// The namespaces in which a `from` or `to` entry of a policy rule selects pods.

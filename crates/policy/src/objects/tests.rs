@@ -235,7 +235,7 @@ fn cluster_policies() {
 
 #[test]
 fn invalid_parts_of_an_accept_rule_allow_nothing() {
-    let domain = json!({ "domainNames": ["*.example.org"] });
+    let domain = json!({ "domainNames": [] });
     let (none, problems) = rules(&json!({ "action": "Accept", "to": [domain] }));
     assert_eq!((none.len(), problems), (0, 1));
     let (some, problems) =
@@ -260,6 +260,7 @@ fn invalid_deny_and_pass_rules_fail_closed() {
             json!({ "action": action, "to": [spaces, { "planets": {} }] }),
             json!({ "action": action, "to": [{ "networks": ["10.0.0.0/8", "x"] }] }),
             json!({ "action": action, "to": [] }),
+            json!({ "action": action, "to": [{ "domainNames": ["a.io"] }] }),
             json!({ "action": action, "to": [spaces], "when": "night" }),
         ] {
             let (rules, problems) = rules(&entry);

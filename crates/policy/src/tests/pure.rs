@@ -90,7 +90,7 @@ fn build_state(chains: &[Chain], uses: &[(u8, u8)], members: &[(u8, u8)]) -> Pol
         for (_, member) in members.iter().filter(|(set, _)| usize::from(*set) == n) {
             let at = address(*member);
             elements.insert(match kind {
-                SetKind::Addresses => Element::Address(at),
+                SetKind::Addresses | SetKind::Resolved => Element::Address(at),
                 // Single-address ranges are filtered below, so that they stay disjoint.
                 SetKind::Ranges => Element::Range(at, at),
                 SetKind::Ports => Element::Port(at, Protocol::Udp, 53),

@@ -49,6 +49,8 @@ pub(crate) struct ClusterState {
     /// ClusterNetworkPolicies in evaluation order.
     pub(crate) cluster_policies: Vec<ClusterPolicy>,
     pub(crate) audited_namespaces: Vec<String>,
+    /// See [`Change::DnsPods`].
+    pub(super) dns_pods: Vec<IpAddr>,
     pub(crate) locals: BTreeMap<Text, LocalPod>,
     leases_of: HashMap<PodRef, BTreeSet<Text>>,
     /// Leases with a truncated pod name whose pod has not been found yet.
@@ -84,6 +86,7 @@ impl ClusterState {
                 self.add_reported_addresses(&mut pod);
                 self.set_pod(&pod.key.clone(), Some(pod), touched);
             }
+            Change::DnsPods(addresses) => self.dns_pods = addresses,
             Change::PodAddressReport(report) => self.apply_report(report, touched),
             Change::PodGone(key) => self.set_pod(&key, None, touched),
             Change::AllPods(pods) => {

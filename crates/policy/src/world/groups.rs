@@ -44,6 +44,8 @@ pub(super) enum SetDef {
     Pods(Vec<PodGroup>),
     /// The addresses of the nodes that match the selector.
     Nodes(Selector),
+    /// The addresses that pods resolve from the names that match this pattern.
+    Domain(Text),
     /// These address ranges.
     Ranges(Vec<(IpAddr, IpAddr)>),
     /// The overlay addresses outside these ranges whose nodes have another address inside them.
@@ -57,6 +59,7 @@ impl SetDef {
         match self {
             Self::Pods(_) | Self::Nodes(_) | Self::Overlay(_) => SetKind::Addresses,
             Self::Ranges(_) => SetKind::Ranges,
+            Self::Domain(_) => SetKind::Resolved,
             Self::Ports(..) => SetKind::Ports,
         }
     }
@@ -72,7 +75,7 @@ impl SetDef {
                 .filter(|port| port.name == *name && protocol.is_none_or(|p| p == port.protocol))
                 .map(|port| Element::Port(address, port.protocol, port.port))
                 .collect(),
-            Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) => Vec::new(),
+            Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) | Self::Domain(_) => Vec::new(),
         }
     }
 
@@ -84,7 +87,7 @@ impl SetDef {
                 // The set covers all pods, even in unknown namespaces, so no group describes it.
                 vec![]
             }
-            Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) => vec![],
+            Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) | Self::Domain(_) => vec![],
         }
     }
 

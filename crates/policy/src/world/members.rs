@@ -145,6 +145,7 @@ impl CompiledState {
             let elements = match &set.def {
                 SetDef::Pods(_) | SetDef::Ports(..) => elements.remove(&number).unwrap_or_default(),
                 SetDef::Nodes(selector) => node_elements(known, selector),
+                SetDef::Domain(_) => continue,
                 SetDef::Ranges(ranges) => {
                     ranges.iter().map(|&(low, high)| Element::Range(low, high)).collect_tree()
                 }

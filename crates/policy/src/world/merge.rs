@@ -23,6 +23,7 @@ enum PeerKey {
     Any,
     Group(PodGroup),
     Nodes(Selector),
+    Domain(Text),
     Ranges(AddressSpans),
 }
 
@@ -93,6 +94,7 @@ impl<'a> RuleMerger<'a> {
                     pods: pods.clone(),
                 }),
                 Peer::Nodes(selector) => PeerKey::Nodes(selector.clone()),
+                Peer::Domain(pattern) => PeerKey::Domain(pattern.clone()),
                 Peer::IpBlock(net, except) => {
                     let block = AddressSpans::of([net]).minus(&AddressSpans::of(except));
                     blocks = blocks.union(&block);
@@ -187,6 +189,9 @@ fn merge_peers(peer_keys: Vec<PeerKey>, direction: Direction, sets: &mut SetDefs
             PeerKey::Nodes(selector) => {
                 out.push(Peers::Set(define_set(SetDef::Nodes(selector), sets)));
             }
+            PeerKey::Domain(pattern) => {
+                out.push(Peers::Set(define_set(SetDef::Domain(pattern), sets)));
+            }
             PeerKey::Ranges(more) => spans = spans.union(&more),
         }
     }
@@ -234,8 +239,8 @@ fn add_named_port_rules(
                 rule(peers, None, sets);
             }
             PeerKey::Group(group) => groups.push(group),
-            // A node has no named ports.
-            PeerKey::Nodes(_) => {}
+            // These have no named ports.
+            PeerKey::Nodes(_) | PeerKey::Domain(_) => {}
         }
     }
     for groups in partition_groups(groups) {

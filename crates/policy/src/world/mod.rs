@@ -7,11 +7,13 @@
 
 pub(super) mod cluster_state;
 pub(super) mod compile;
+pub(crate) mod domains;
 mod families;
 mod groups;
 mod members;
 mod merge;
 mod naming;
+pub(crate) mod resolved;
 mod spans;
 #[cfg(test)]
 mod tests;
@@ -90,6 +92,8 @@ pub enum Change {
     AllLocal(Vec<LocalPod>),
     /// Replaces the namespaces whose NetworkPolicies allow connections, but deny none.
     AuditedNamespaces(Vec<String>),
+    /// Replaces the addresses of the cluster's DNS pods, for use while other nodes' pods are unknown.
+    DnsPods(Vec<IpAddr>),
 }
 
 /// The API object that is missing to determine which policies select a local pod.
@@ -109,12 +113,19 @@ pub struct World {
     pub(super) settings: Settings,
     pub(super) known: ClusterState,
     compiled: CompiledState,
+    /// What the local pods have resolved. It does not affect the compiled state.
+    pub(super) resolved: resolved::ResolvedAddresses,
 }
 
 impl World {
     /// Creates a state with no pods, namespaces, nodes or policies.
     pub fn new(settings: Settings) -> Self {
-        Self { settings, known: ClusterState::default(), compiled: CompiledState::default() }
+        Self {
+            settings,
+            known: ClusterState::default(),
+            compiled: CompiledState::default(),
+            resolved: Default::default(),
+        }
     }
 
     /// Sets the address families of the pod network. They only affect the reported problems.

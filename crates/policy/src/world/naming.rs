@@ -138,13 +138,17 @@ impl NameHasher {
 }
 
 /// Returns the name of a set. The prefix is `p-` for pods, `n-` for nodes, `r-` for ranges, `o-`
-/// for overlay addresses, and `t-` for named ports.
+/// for overlay addresses, `d-` for domain names, and `t-` for named ports.
 pub(super) fn set_id(def: &SetDef) -> SetId {
     let mut hasher = NameHasher::new();
     let prefix = match def {
         SetDef::Pods(groups) => {
             hasher.groups(groups);
             'p'
+        }
+        SetDef::Domain(pattern) => {
+            hasher.text(pattern);
+            'd'
         }
         SetDef::Nodes(selector) => {
             hasher.selector(selector);

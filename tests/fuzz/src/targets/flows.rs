@@ -33,6 +33,7 @@ pub(super) fn responses() -> Vec<Vec<u8>> {
         address: Some([10, 32, 0, last].into()),
         port: Some(80),
         name: Some("a/\u{1b}b\n".to_owned()),
+        dns_name: None,
     };
     let flow = |node: &str, refused: bool| Flow {
         node: node.to_owned(),

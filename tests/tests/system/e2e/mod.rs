@@ -9,6 +9,7 @@
 
 mod churn;
 mod disruptions;
+mod domain_names;
 mod ingress;
 mod kubeadm;
 mod least_privilege;

@@ -16,7 +16,7 @@ use crate::nft::model::Observed;
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::objects::{LocalPod, PodRef, Text};
-use crate::state::Delta;
+use crate::state::{Delta, SetId};
 use crate::world::Change;
 use weft_host::collections::CollectTree;
 use weft_host::lock;
@@ -76,10 +76,13 @@ impl Driver {
         }
         let state = self.inputs.world.state();
         entries.retain_mut(|entry| {
+            let Connection { from, to, flow, .. } = *entry;
+            let is_resolved =
+                |set: &SetId| self.inputs.world.may_have_resolved(set, from, to, entry.opened_at());
             if entry.to_node {
-                return !state.verdict_to_node(entry.from, entry.to, entry.flow).allowed();
+                return !state.verdict_to_node_with_names(from, to, flow, &is_resolved).allowed();
             }
-            let verdict = state.verdict(entry.from, entry.to, entry.flow);
+            let verdict = state.verdict_with_names(from, to, flow, &is_resolved);
             entry.denied_on_ingress = !verdict.ingress.allowed();
             !verdict.allowed()
         });
@@ -144,11 +147,13 @@ impl Driver {
         self.report_soon();
         if let Some(pods) = local {
             gone.extend(self.update_local_pods(&pods));
+            self.dns.set_local_pods(&pods, &gone, &mut self.inputs.world.resolved);
             changes.insert(0, Change::AllLocal(pods));
         }
         self.inputs.synced = synced.unwrap_or(self.inputs.synced);
         self.restrict_new_pods();
         self.inputs.report_cache = None;
+        let has_only_other_pods = changes.iter().all(Change::is_pod_outside_dns_namespace);
         let delta = if changes.is_empty() {
             Delta::default()
         } else {
@@ -156,6 +161,18 @@ impl Driver {
         };
         let mut request = ScanRequest { gone, ..ScanRequest::default() };
         let first_sync = self.inputs.synced && matches!(self.rules.stage, Stage::Retaining(_));
+        // The previous run's DNS rules may be newer than the cache, but they lack new pods.
+        let needs_cache =
+            !self.inputs.world.resolved.has_sets() || !self.inputs.new_leases.is_empty();
+        if first_sync
+            || self.inputs.from_cache && needs_cache
+            || matches!(self.rules.stage, Stage::Synced(_))
+        {
+            self.dns.select_responses(
+                &self.inputs.world,
+                has_only_other_pods && delta.subjects.is_empty(),
+            );
+        }
         let result = match &mut self.rules.stage {
             Stage::Synced(tracker) => {
                 let edit = tracker.edit(&delta, self.rules.families);

@@ -1,0 +1,161 @@
+//! The table `inet weft-dns`, which passes the responses of trusted DNS servers to the agent.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use weft_netlink::nft::expr::{REG, Rule, octets};
+use weft_netlink::nft::fib::supports_rule;
+use weft_netlink::nft::queue::QueueExpression;
+use weft_netlink::nft::table::{ChainSpec, Element, SetSpec, Table};
+use weft_netlink::nft::types::{IPV4, IPV6};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
+use weft_proto::Family;
+use weft_proto::names::{BRIDGE, DNS_QUEUE, VXLAN};
+
+pub(crate) const TABLE: &str = "weft-dns";
+const DNS_PORT: u16 = 53;
+/// After conntrack and its fragment reassembly, and before the rules that select flows for the fast path.
+const CHAIN_PRIORITY: i32 = -160;
+/// The fast path learns no flow from a packet that has a tc priority. This is `TC_PRIO_INTERACTIVE`.
+const RESPONSE_TC_PRIORITY: u32 = 6;
+/// The rate limits for one pod address. Further packets are delivered without being read.
+const QUEUED_PACKETS_PER_SECOND: u64 = 20_000;
+const LOGGED_PACKETS_PER_SECOND: u64 = 200;
+const PACKET_BURST: u32 = 1000;
+const MAX_RATE_LIMITERS: u32 = 4096;
+const RATE_LIMITER_TIMEOUT: Duration = Duration::from_secs(10);
+const LOG_SNAPLEN: u32 = 4096;
+
+/// The names of a set for IPv4 and for IPv6.
+type SetNames = [&'static str; 2];
+const CLIENTS: SetNames = ["clients4", "clients6"];
+const QUEUE_RATES: SetNames = ["queue-rates4", "queue-rates6"];
+const LOG_RATES: SetNames = ["log-rates4", "log-rates6"];
+
+fn of_family(names: SetNames, family: Family) -> &'static str {
+    names[usize::from(family.is_ipv6())]
+}
+
+/// Which responses the agent reads.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct ResponseSelection {
+    /// The trusted servers, besides the processes on this node.
+    pub servers: Vec<IpNet>,
+    /// The pods whose responses wait in the queue.
+    pub queued_clients: BTreeSet<IpAddr>,
+    /// Whether the agent gets copies of the responses to all other local pods.
+    pub copies_other_responses: bool,
+}
+
+/// Deletes the table, and returns whether it existed.
+pub(crate) fn remove() -> Result<bool, NetlinkError> {
+    Table::open(NFPROTO_INET, TABLE, Vec::new())?.remove()
+}
+
+pub(super) struct ResponseTable {
+    table: Table,
+    queue_expression: Option<QueueExpression>,
+    elements: BTreeSet<Element>,
+}
+
+impl ResponseTable {
+    /// Prepares a rebuild. Existing rules stay until the first [`Self::write`].
+    pub(super) fn open() -> Result<Self, NetlinkError> {
+        let sets = Family::ALL.into_iter().zip([IPV4, IPV6]).flat_map(|(family, key)| {
+            let set = |names| SetSpec::new(of_family(names, family), &[key], &[]);
+            let limiters =
+                |names| set(names).dynamic(MAX_RATE_LIMITERS, Some(RATE_LIMITER_TIMEOUT));
+            [set(CLIENTS), limiters(QUEUE_RATES), limiters(LOG_RATES)]
+        });
+        let mut table = Table::open(NFPROTO_INET, TABLE, sets.collect())?;
+        table.begin_rebuild()?;
+        Ok(Self { table, queue_expression: None, elements: BTreeSet::new() })
+    }
+
+    pub(super) fn port(&self) -> u32 {
+        self.table.port()
+    }
+
+    pub(super) fn remove(mut self) -> Result<bool, NetlinkError> {
+        self.table.remove()
+    }
+
+    pub(super) fn has_all_rules(&mut self) -> bool {
+        self.table.has_all_rules() == Ok(true)
+    }
+
+    pub(super) fn write(&mut self, selection: &ResponseSelection) -> Result<(), NetlinkError> {
+        if self.queue_expression.is_none() && !selection.queued_clients.is_empty() {
+            let native = Rule::default().queue_or_accept(QueueExpression::Native, DNS_QUEUE);
+            let has_native =
+                supports_rule(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, NFPROTO_INET, native);
+            self.queue_expression =
+                Some(if has_native { QueueExpression::Native } else { QueueExpression::Xtables });
+        }
+        let element = |it: &IpAddr| Element {
+            set: of_family(CLIENTS, Family::of(*it)),
+            key: octets(*it),
+            value: Vec::new(),
+        };
+        let old = std::mem::replace(
+            &mut self.elements,
+            selection.queued_clients.iter().map(element).collect(),
+        );
+        self.table.replace_elements(&old, &self.elements)?;
+        self.table.set_chains(self.chains(selection))
+    }
+
+    fn chains(&self, selection: &ResponseSelection) -> Vec<ChainSpec> {
+        let from_dns_port = || {
+            Rule::default()
+                .max_sport(DNS_PORT)
+                .min_sport(DNS_PORT)
+                .oif_prefix(BRIDGE)
+                .not_oif(VXLAN)
+        };
+        let servers = selection
+            .servers
+            .iter()
+            .map(|it| Rule::default().family(Family::of_net(it)).source(*it).goto("trusted"));
+        let trusted = Family::ALL.into_iter().flat_map(|it| self.trusted_rules(it, selection));
+        vec![
+            // Only replies to a query of the pod count.
+            ChainSpec::new("forward", [from_dns_port().in_direction(true).goto("servers")])
+                .with_hook("filter", NF_INET_FORWARD, CHAIN_PRIORITY),
+            // The responses of NodeLocal DNSCache are untracked. IPVS sends the packets of pods through
+            // this hook too, so the source must be checked.
+            ChainSpec::new("output", [from_dns_port().source_local().goto("trusted")]).with_hook(
+                "filter",
+                NF_INET_LOCAL_OUT,
+                CHAIN_PRIORITY,
+            ),
+            ChainSpec::new("servers", servers),
+            ChainSpec::new("trusted", trusted),
+        ]
+    }
+
+    fn trusted_rules(&self, family: Family, selection: &ResponseSelection) -> Vec<Rule> {
+        let load_client = || Rule::default().family(family).load_address(false, family, REG);
+        let limit =
+            |rule: Rule, names, rate| {
+                rule.set_priority(RESPONSE_TC_PRIORITY)
+                    .load_address(false, family, REG)
+                    .limit_per_key(of_family(names, family), REG, rate, PACKET_BURST)
+            };
+        let clients = self.table.set_name(of_family(CLIENTS, family));
+        let queue = self.queue_expression.map(|expression| {
+            limit(load_client().lookup(&clients, REG, None), QUEUE_RATES, QUEUED_PACKETS_PER_SECOND)
+                .queue_or_accept(expression, DNS_QUEUE)
+        });
+        let log =
+            selection.copies_other_responses.then(|| {
+                limit(load_client().not_in(&clients, REG), LOG_RATES, LOGGED_PACKETS_PER_SECOND)
+                    .log(TABLE, DNS_QUEUE, LOG_SNAPLEN)
+            });
+        queue.into_iter().chain(log).collect()
+    }
+}
