@@ -51,6 +51,18 @@ impl ClusterBackend for ClusterAdmin {
         Box::pin(self.membership.recover(force))
     }
 
+    fn check_peer_removal(
+        &self,
+        name: String,
+        force: bool,
+    ) -> BoxFuture<'_, Result<u64, BackendError>> {
+        Box::pin(async move { self.membership.check_eviction(&name, force).await })
+    }
+
+    fn check_range(&self, range: IpNet) -> BoxFuture<'_, Result<(), BackendError>> {
+        Box::pin(self.grower.check_range(range))
+    }
+
     fn grow(&self, range: IpNet) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(self.grower.add_range(range))
     }

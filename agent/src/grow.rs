@@ -30,6 +30,21 @@ pub(crate) struct RangeGrower {
 
 impl RangeGrower {
     pub(crate) async fn add_range(&self, range: IpNet) -> Result<(), BackendError> {
+        self.require_unused(range).await?;
+        match propose_for_operator(&*self.ledger_client, Op::Grow { range }).await? {
+            Outcome::Rejected(refusal) => Err(BackendError::BadRequest(refusal.to_string())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs the checks of [`Self::add_range`] against this node's replica of the ledger.
+    pub(crate) async fn check_range(&self, range: IpNet) -> Result<(), BackendError> {
+        self.require_unused(range).await?;
+        let outcome = self.consensus.ledger().preview(&Op::Grow { range });
+        outcome.map(drop).map_err(|refusal| BackendError::BadRequest(refusal.to_string()))
+    }
+
+    async fn require_unused(&self, range: IpNet) -> Result<(), BackendError> {
         let known = |net: &IpNet| net.addr().is_ipv6() == range.addr().is_ipv6();
         if !self.consensus.ledger().ranges().iter().any(known) && !has_family(range) {
             return Err(BackendError::Conflict(format!(
@@ -55,10 +70,7 @@ impl RangeGrower {
         {
             return Err(BackendError::Conflict(why));
         }
-        match propose_for_operator(&*self.ledger_client, Op::Grow { range }).await? {
-            Outcome::Rejected(refusal) => Err(BackendError::BadRequest(refusal.to_string())),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     /// Returns the underlay addresses of all nodes. This host may have no specific route to another

@@ -310,6 +310,14 @@ impl ClusterBackend for StartingBackend {
         self.not_ready()
     }
 
+    fn check_peer_removal(&self, _: String, _: bool) -> BoxFuture<'_, Result<u64, BackendError>> {
+        self.not_ready()
+    }
+
+    fn check_range(&self, _: IpNet) -> BoxFuture<'_, Result<(), BackendError>> {
+        self.not_ready()
+    }
+
     fn grow(&self, _: IpNet) -> BoxFuture<'_, Result<(), BackendError>> {
         self.not_ready()
     }

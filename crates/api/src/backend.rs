@@ -180,6 +180,16 @@ pub trait ClusterBackend: Send + Sync + 'static {
     /// voter responds through the tunnel.
     fn recover(&self, force: bool) -> BoxFuture<'_, Result<u64, BackendError>>;
 
+    /// Returns what [`Self::remove_peer`] would return, without evicting the peer.
+    fn check_peer_removal(
+        &self,
+        name: String,
+        force: bool,
+    ) -> BoxFuture<'_, Result<u64, BackendError>>;
+
+    /// Runs the checks of [`Self::grow`], without adding the range.
+    fn check_range(&self, range: IpNet) -> BoxFuture<'_, Result<(), BackendError>>;
+
     /// Adds a range to the pod network, or widens an existing one.
     fn grow(&self, range: IpNet) -> BoxFuture<'_, Result<(), BackendError>>;
 }

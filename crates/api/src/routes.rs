@@ -53,8 +53,10 @@ pub(crate) fn all(api: Arc<Api>) -> Router {
         .route("/v1/policy/explain", get(policy::explain))
         .route("/v1/policy/check", post(policy::check))
         .route("/v1/peers/{name}", delete(v1::remove_peer))
+        .route("/v1/peers/{name}/check", post(v1::check_peer_removal))
         .route("/v1/services", get(services::list))
         .route("/v1/ranges", post(v1::grow))
+        .route("/v1/ranges/check", post(v1::check_range))
         .route("/v1/diagnose", post(diagnose::relay))
         .route("/v1/recover", post(v1::recover));
     finalize_router(router, api)

@@ -34,7 +34,9 @@ async fn changes_need_the_token() {
         ("DELETE", "/v1/attachments/a/eth0"),
         ("POST", "/v1/gc"),
         ("DELETE", "/v1/peers/x"),
+        ("POST", "/v1/peers/x/check"),
         ("POST", "/v1/ranges"),
+        ("POST", "/v1/ranges/check"),
         ("POST", "/v1/recover?yes-i-accept-the-loss=true"),
     ];
     let wrong = format!("x-weft-token: {}\r\n", "0".repeat(64));
@@ -55,7 +57,7 @@ async fn changes_need_the_token() {
     let reply =
         server.send("POST", "/ip/a", &format!("Authorization: Bearer {token}\r\n"), "").await;
     assert_eq!(reply.code, 200);
-    assert_eq!(server.stats.snapshot().rejected["token"], 80);
+    assert_eq!(server.stats.snapshot().rejected["token"], 90);
 }
 
 #[tokio::test]

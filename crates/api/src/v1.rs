@@ -179,6 +179,18 @@ pub(crate) async fn remove_peer(
     )
 }
 
+/// `POST /v1/peers/{name}/check`.
+pub(crate) async fn check_peer_removal(
+    State(api): ApiState,
+    Path(name): Path<String>,
+    RawQuery(raw): RawQuery,
+) -> Response {
+    let force = query_param(raw.as_deref(), "force").as_deref() == Some("true");
+    let check = api.backends.cluster.check_peer_removal(name.clone(), force);
+    let describe = |count| serde_json::json!({ "peer": name, "addresses": count, "dry_run": true });
+    json_result(with_timeout(CLUSTER_OP_TIMEOUT, check).await.map(describe))
+}
+
 /// `POST /v1/recover?yes-i-accept-the-loss=true`. The confirmation is part of the request, so that
 /// no client triggers a recovery by accident.
 pub(crate) async fn recover(State(api): ApiState, RawQuery(raw): RawQuery) -> Response {
@@ -198,12 +210,25 @@ pub(crate) async fn recover(State(api): ApiState, RawQuery(raw): RawQuery) -> Re
 
 /// `POST /v1/ranges`.
 pub(crate) async fn grow(State(api): ApiState, request: Request) -> HandlerResult {
-    let request: GrowRequest = read_json(&api, request, api.limits.max_body).await?;
-    let range = weft_config::parse_range(&request.range).map_err(|why| {
-        bad_request(format!("range: {why}; expected a CIDR, for example 10.32.0.0/12"))
-    })?;
+    let range = read_range(&api, request).await?;
     with_timeout(CLUSTER_OP_TIMEOUT, api.backends.cluster.grow(range))
         .await
         .map_err(|error| v1_error(&error))?;
     Ok(no_content())
+}
+
+/// `POST /v1/ranges/check`.
+pub(crate) async fn check_range(State(api): ApiState, request: Request) -> HandlerResult {
+    let range = read_range(&api, request).await?;
+    with_timeout(CLUSTER_OP_TIMEOUT, api.backends.cluster.check_range(range))
+        .await
+        .map_err(|error| v1_error(&error))?;
+    Ok(no_content())
+}
+
+async fn read_range(api: &Api, request: Request) -> Result<ipnet::IpNet, Response> {
+    let request: GrowRequest = read_json(api, request, api.limits.max_body).await?;
+    weft_config::parse_range(&request.range).map_err(|why| {
+        bad_request(format!("range: {why}; expected a CIDR, for example 10.32.0.0/12"))
+    })
 }

@@ -66,19 +66,44 @@ impl Membership {
 
     /// Evicts a node by name or id. Returns the number of addresses that it owned.
     pub async fn evict(&self, name: &str, force: bool) -> Result<u64, BackendError> {
+        let node = self.find_evictable_member(name, force).await?;
+        self.evict_member(node, name, true).await
+    }
+
+    /// Returns what [`Self::evict`] would return, without evicting the node.
+    pub async fn check_eviction(&self, name: &str, force: bool) -> Result<u64, BackendError> {
+        Ok(self.count_addresses(self.find_evictable_member(name, force).await?))
+    }
+
+    async fn find_evictable_member(&self, name: &str, force: bool) -> Result<NodeId, BackendError> {
         let node = self.find_member(name)?;
-        if node != self.me {
-            self.require_quorum()?;
-        }
-        if node == self.me || force {
-            return self.evict_member(node, name, force).await;
+        self.require_other_node(node, name)?;
+        self.require_quorum()?;
+        if force {
+            return Ok(node);
         }
         let (agent, pods) = tokio::join!(
             self.require_agent_down(node, name),
             self.require_pods_disconnected(node, name)
         );
-        agent.and(pods)?;
-        self.evict_member(node, name, true).await
+        agent.and(pods).map(|()| node)
+    }
+
+    fn require_other_node(&self, node: NodeId, name: &str) -> Result<(), BackendError> {
+        if node == self.me {
+            return Err(BackendError::BadRequest(format!(
+                "{name} is this node; run rmpeer on another node"
+            )));
+        }
+        Ok(())
+    }
+
+    fn count_addresses(&self, node: NodeId) -> u64 {
+        self.consensus
+            .ledger()
+            .blocks_of(node)
+            .map(|b| 1u64.checked_shl(host_bits(&b.prefix)).unwrap_or(u64::MAX))
+            .fold(0, u64::saturating_add)
     }
 
     /// Fails at once if most voters are unreachable. A proposal would time out, and might still
@@ -140,20 +165,11 @@ impl Membership {
         name: &str,
         force: bool,
     ) -> Result<u64, BackendError> {
-        if node == self.me {
-            return Err(BackendError::BadRequest(format!(
-                "{name} is this node; run rmpeer on another node"
-            )));
-        }
+        self.require_other_node(node, name)?;
         if !force {
             self.require_agent_down(node, name).await?;
         }
-        let owned: u64 = self
-            .consensus
-            .ledger()
-            .blocks_of(node)
-            .map(|b| 1u64.checked_shl(host_bits(&b.prefix)).unwrap_or(u64::MAX))
-            .fold(0, u64::saturating_add);
+        let owned = self.count_addresses(node);
         match propose_for_operator(&*self.ledger_client, Op::Evict { node }).await? {
             Outcome::Rejected(refusal) => Err(BackendError::Conflict(refusal.to_string())),
             _ => {

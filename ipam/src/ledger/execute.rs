@@ -48,6 +48,11 @@ impl Ledger {
         }
     }
 
+    /// Executes `op` on a copy of the ledger, for a dry run.
+    pub fn preview(&self, op: &Op) -> Result<Outcome, Rejection> {
+        self.clone().execute(op)
+    }
+
     /// Returns the rejection that `op` would get now, without executing it. Only covers
     /// `Bootstrap`, `Join`, an `Acquire` when no address is left, and a `Claim` of another node's
     /// address. Nodes retry these for as long as they are rejected, which would fill the log.

@@ -272,6 +272,18 @@ impl ClusterBackend for FakeBackend {
         Box::pin(async { self.outcome("recover").await.map(|()| 7) })
     }
 
+    fn check_peer_removal(
+        &self,
+        name: String,
+        force: bool,
+    ) -> BoxFuture<'_, Result<u64, BackendError>> {
+        self.remove_peer(name, force)
+    }
+
+    fn check_range(&self, range: IpNet) -> BoxFuture<'_, Result<(), BackendError>> {
+        self.grow(range)
+    }
+
     fn grow(&self, _: IpNet) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async { Ok(()) })
     }

@@ -201,6 +201,18 @@ impl ClusterBackend for CountingBackend {
         self.count_call(Ok(1))
     }
 
+    fn check_peer_removal(
+        &self,
+        name: String,
+        force: bool,
+    ) -> BoxFuture<'_, Result<u64, BackendError>> {
+        self.remove_peer(name, force)
+    }
+
+    fn check_range(&self, range: IpNet) -> BoxFuture<'_, Result<(), BackendError>> {
+        self.grow(range)
+    }
+
     fn grow(&self, _: IpNet) -> BackendFuture<'_, ()> {
         self.count_call(Ok(()))
     }
