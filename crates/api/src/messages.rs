@@ -57,6 +57,9 @@ pub struct Selection {
     /// Only flows of pods whose `namespace/name` or name has this prefix, or flows with this
     /// address at either end.
     pub pod: Option<String>,
+    /// Only flows to this port, after DNAT. Older agents ignore it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// Only flows that network policy denied.
     pub refused: bool,
     /// Maximum number of flows.

@@ -178,7 +178,8 @@ fn parse_flows_query(raw: Option<&str>) -> Result<(Scope, Selection), BackendErr
     };
     let limit =
         number_param(raw, "limit", 1, MAX_FLOWS as u64)?.map_or(DEFAULT_FLOW_LIMIT, |n| n as usize);
-    Ok((scope, Selection { pod: name_param(raw, "pod")?, refused: flag("refused")?, limit }))
+    let port = number_param(raw, "port", 1, u16::MAX.into())?.map(|port| port as u16);
+    Ok((scope, Selection { pod: name_param(raw, "pod")?, port, refused: flag("refused")?, limit }))
 }
 
 #[cfg(test)]
@@ -187,8 +188,10 @@ mod tests {
 
     #[test]
     fn flow_queries_are_parsed_and_errors_name_the_parameter() {
-        let (scope, selection) = parse_flows_query(Some("all=true&pod=shop%2F&limit=7")).unwrap();
-        let expected = Selection { pod: Some("shop/".into()), refused: false, limit: 7 };
+        let (scope, selection) =
+            parse_flows_query(Some("all=true&pod=shop%2F&port=80&limit=7")).unwrap();
+        let expected =
+            Selection { pod: Some("shop/".into()), port: Some(80), refused: false, limit: 7 };
         assert_eq!((scope, selection), (Scope::Cluster, expected));
         assert_eq!(parse_flows_query(Some("node=&pod=")).unwrap().0, Scope::Local);
         let long = format!("pod={}", "x".repeat(400));

@@ -58,6 +58,7 @@ impl LocalFlows {
             let matches = |filter| ends.into_iter().any(|end| matches_end(filter, end, name(end)));
             selection.pod.as_deref().is_none_or(matches)
         };
+        let has_port = |port| selection.port.is_none() || selection.port == port;
         let (mut flows, mut notes) = (Vec::new(), Vec::new());
         if let Some(policy) = &self.policy {
             match tokio::time::timeout(POLICY_TIMEOUT, policy.recent_denials()).await {
@@ -69,6 +70,7 @@ impl LocalFlows {
                 }
             }
             flows.retain(|flow| is_selected([flow.from.address, flow.to.address, None]));
+            flows.retain(|flow| has_port(flow.to.port));
             let now_ms = machine::now_ms();
             for Flow { refused, latest_ms, .. } in &mut flows {
                 *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
@@ -81,6 +83,7 @@ impl LocalFlows {
                     let server = |server: Option<(IpAddr, u16)>| server.map(|(address, _)| address);
                     flows.extend(table.select(limit + 1, |key| {
                         is_selected([key.client, server(key.server), server(key.service)])
+                            && has_port(key.server.map(|(_, port)| port))
                     }));
                     notes.extend(uncounted_note(&table));
                 }
