@@ -101,6 +101,10 @@ async fn execute(
         Request::Report { names } => json(&report::gather(diagnostics, names).await?),
         Request::Locate(name) => json(&locate::locate(diagnostics, &name)),
         Request::LocateService(name) => json(&locate::cluster_ips(diagnostics, &name).await?),
+        Request::LocateWorkload(query) => {
+            let kube = diagnostics.kube.as_ref().ok_or("workload names need Kubernetes")?;
+            json(&kube.workload_pods(&query).await?)
+        }
         Request::Resolve(query) => json(&resolve(diagnostics, query).await),
         Request::HostPort(query) => json(&destination::host_port(diagnostics, &query)),
         Request::TraceHop(flow) => json(&trace::trace_hop(diagnostics, flow).await?),

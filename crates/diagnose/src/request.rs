@@ -24,6 +24,8 @@ pub enum Request {
     Locate(String),
     /// Looks up the Service `namespace/name`. The response is the list of its cluster IPs.
     LocateService(String),
+    /// Looks up a workload. The response lists the `namespace/name` of its running pods.
+    LocateWorkload(weft_kube::workload_pods::WorkloadQuery),
     /// The response is a [`destination::Destination`].
     Resolve(destination::Query),
     /// The response is the address and port of the pod that has this host port, if any.

@@ -48,6 +48,7 @@ pub mod service_names;
 mod services;
 pub mod timing;
 pub mod watch;
+pub mod workload_pods;
 
 pub use connect::ConnectError;
 pub use error::{KubeError, format_error_chain, hint_for_error};

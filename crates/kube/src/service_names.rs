@@ -19,7 +19,7 @@ const MAX_PAGES: usize = 20;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, bound = "T: Deserialize<'de> + Default")]
 pub(crate) struct List<T> {
-    metadata: Metadata,
+    pub(crate) metadata: Metadata,
     pub(crate) items: Vec<T>,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Metadata {
     pub(crate) namespace: String,
     pub(crate) name: String,
     #[serde(rename = "continue")]
-    more: String,
+    pub(crate) more: String,
 }
 
 #[derive(Debug, Default, Deserialize)]

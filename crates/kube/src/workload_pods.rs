@@ -1,0 +1,112 @@
+//! Finds the pods of a workload by their owner references, which needs no permission to read the
+//! workload itself.
+
+use kube::core::params::ListParams;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{ApiPermission, Kube};
+
+const LIST: ApiPermission = ApiPermission::cluster("list", "pods");
+const PAGE_SIZE: u32 = 200;
+const MAX_PAGES: u32 = 50;
+/// A CronJob appends the scheduled time to the names of its Jobs, in minutes or seconds since 1970.
+const MIN_SCHEDULE_DIGITS: usize = 8;
+
+/// Names a Deployment, a CronJob, or a direct controller of pods.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct WorkloadQuery {
+    /// The workload's namespace, or `None` to search all.
+    pub namespace: Option<String>,
+    /// The workload's kind, such as `StatefulSet`.
+    pub kind: String,
+    /// The workload's name.
+    pub name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Pod {
+    metadata: Metadata,
+    status: Status,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    namespace: String,
+    name: String,
+    labels: Value,
+    owner_references: Vec<Value>,
+    deletion_timestamp: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    phase: String,
+    conditions: Vec<Value>,
+}
+
+impl WorkloadQuery {
+    fn owns(&self, pod: &Metadata) -> bool {
+        pod.owner_references.iter().any(|owner| {
+            let name = owner["name"].as_str().unwrap_or_default();
+            let (parent, suffix) = name.rsplit_once('-').unwrap_or_default();
+            match (self.kind.as_str(), owner["kind"].as_str().unwrap_or_default()) {
+                ("Deployment", "ReplicaSet") => {
+                    parent == self.name && pod.labels["pod-template-hash"] == suffix
+                }
+                ("CronJob", "Job") => {
+                    parent == self.name
+                        && suffix.len() >= MIN_SCHEDULE_DIGITS
+                        && suffix.parse::<u64>().is_ok()
+                }
+                (wanted, kind) => wanted == kind && name == self.name,
+            }
+        })
+    }
+}
+
+impl Kube {
+    /// Returns the `namespace/name` of each running pod of a workload, with the ready pods first.
+    /// The error is a message for the operator.
+    pub async fn workload_pods(&self, query: &WorkloadQuery) -> Result<Vec<String>, String> {
+        let is_name =
+            |it: &str| !it.is_empty() && it.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+        let path = match &query.namespace {
+            Some(namespace) if is_name(namespace) => format!("/api/v1/namespaces/{namespace}/pods"),
+            Some(namespace) => return Err(format!("`{namespace}` is not a valid namespace")),
+            None => "/api/v1/pods".to_owned(),
+        };
+        let mut params = ListParams::default().limit(PAGE_SIZE);
+        let (mut ready, mut unready) = (Vec::new(), Vec::new());
+        for _ in 0..MAX_PAGES {
+            let page = self.list_page::<Pod>(LIST, &path, &params).await;
+            let page = page.map_err(|why| format!("cannot list pods: {why}"))?;
+            for Pod { metadata, status } in page.items {
+                if status.phase == "Running"
+                    && metadata.deletion_timestamp.is_null()
+                    && query.owns(&metadata)
+                {
+                    let is_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
+                    let pods = if status.conditions.iter().any(is_ready) {
+                        &mut ready
+                    } else {
+                        &mut unready
+                    };
+                    pods.push(format!("{}/{}", metadata.namespace, metadata.name));
+                }
+            }
+            if page.metadata.more.is_empty() {
+                ready.append(&mut unready);
+                return Ok(ready);
+            }
+            params = params.continue_token(&page.metadata.more);
+        }
+        Err(format!(
+            "cannot search more than {} pods: name a namespace or a pod",
+            MAX_PAGES * PAGE_SIZE
+        ))
+    }
+}
