@@ -76,6 +76,7 @@ if [ "$purpose" = test ]; then
     need make make
     need crun crun
     need util-linux nsenter unshare setpriv
+    need bsdutils script
 fi
 case $purpose in
 vm)

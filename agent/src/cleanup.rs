@@ -1,6 +1,6 @@
 //! `agent cleanup`: removes everything that weft created on this machine and on its Node object.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -46,9 +46,7 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
         bail!("only root can remove weft: `sudo agent cleanup`");
     }
     let mut report = cni::uninstall(config);
-    let has_devices = [names::BRIDGE, names::VXLAN]
-        .iter()
-        .any(|device| Path::new("/sys/class/net").join(device).exists());
+    let has_devices = existing_devices().next().is_some();
     // An earlier attempt may have failed after it removed the devices.
     let was_installed = has_devices || config.run_dir.join(names::LEASES_FILE).exists();
     let attached = weft_dataplane::list_attachments().unwrap_or_default();
@@ -113,20 +111,52 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
     if weft_balancer::remove(config)? {
         report.removed.push("nftables tables of the load balancer".to_owned());
     }
-    for dir in [&config.run_dir, &config.state_dir] {
-        if dir.join("identity.key").exists() || dir.join(names::TOKEN_FILE).exists() {
-            files::remove_dir(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
-            report.removed.push(dir.display().to_string());
-        }
+    for dir in own_directories(config) {
+        files::remove_dir(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+        report.removed.push(dir.display().to_string());
     }
     Ok(report)
+}
+
+/// Lists what [`cleanup`] would remove, without changing anything.
+pub fn preview_cleanup(config: &Config) -> Result<CleanupReport> {
+    if !geteuid().is_root() {
+        bail!("only root can read weft's state: `sudo agent cleanup --dry-run`");
+    }
+    let files = cni::installed_paths(config).filter(|path| path.symlink_metadata().is_ok());
+    let paths = files.chain(own_directories(config).cloned());
+    let mut removed: Vec<String> = paths.map(|path| path.display().to_string()).collect();
+    removed.extend(existing_devices().map(|name| format!("the device {name}, with its routes")));
+    let attached = weft_dataplane::list_attachments()?;
+    removed.extend(attached.iter().map(|it| format!("the interface of the pod {}", pod_name(it))));
+    removed.push("weft's nftables tables, WireGuard device and sysctl settings, if any".to_owned());
+    if config.state_dir.join(cache::FILE).exists() {
+        removed.push(format!("weft's annotations and condition of Node {}", config.node_name));
+    }
+    Ok(CleanupReport { removed, left: Vec::new() })
+}
+
+fn existing_devices() -> impl Iterator<Item = &'static str> {
+    [names::BRIDGE, names::VXLAN]
+        .into_iter()
+        .filter(|device| Path::new("/sys/class/net").join(device).exists())
+}
+
+/// Returns `RUN_DIR` and `STATE_DIR`, but only if they contain weft's files.
+fn own_directories(config: &Config) -> impl Iterator<Item = &PathBuf> {
+    [&config.run_dir, &config.state_dir]
+        .into_iter()
+        .filter(|dir| dir.join("identity.key").exists() || dir.join(names::TOKEN_FILE).exists())
+}
+
+fn pod_name(alias: &Alias) -> String {
+    alias.pod.clone().unwrap_or_else(|| alias.key.to_string())
 }
 
 /// Returns a message that lists the pods that have lost their interface. containerd calls a CNI
 /// plugin before it stops a pod.
 fn stranded_pods_message(attached: &[Alias]) -> Option<String> {
-    let name = |alias: &Alias| alias.pod.clone().unwrap_or_else(|| alias.key.to_string());
-    let mut pods: Vec<String> = attached.iter().map(name).collect();
+    let mut pods: Vec<String> = attached.iter().map(pod_name).collect();
     pods.sort_unstable();
     pods.dedup();
     (!pods.is_empty()).then(|| {

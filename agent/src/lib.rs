@@ -26,5 +26,5 @@ mod status;
 mod tcp;
 mod wiring;
 
-pub use cleanup::cleanup;
+pub use cleanup::{cleanup, preview_cleanup};
 pub use start::run;

@@ -8,7 +8,13 @@ use weft_cli::Hooks;
 fn main() -> ExitCode {
     // Read here rather than in the library, which would otherwise be recompiled for every commit.
     let commit = option_env!("WEFT_COMMIT").filter(|commit| !commit.is_empty());
-    let hooks = Hooks { daemon: weft_agent::run, cleanup: weft_agent::cleanup, lab, commit };
+    let hooks = Hooks {
+        daemon: weft_agent::run,
+        cleanup: weft_agent::cleanup,
+        preview_cleanup: weft_agent::preview_cleanup,
+        lab,
+        commit,
+    };
     weft_cli::run(std::env::args_os(), hooks)
 }
 

@@ -7,6 +7,7 @@
 
 pub mod apiserver;
 pub mod audit;
+pub mod background;
 pub mod baseline;
 pub mod binaries;
 pub mod bpf_maps;

@@ -3,6 +3,7 @@
 
 mod args;
 mod client;
+mod completion;
 mod diagnose;
 mod explain;
 mod flows;
@@ -25,18 +26,16 @@ use serde_json::json;
 use tracing_subscriber::fmt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use weft_commands::terminal::format_help;
+use weft_commands::{Cli, Cmd, EX_USAGE, PolicyCmd};
 use weft_config::{Config, ConfigErrors, Env, Flags, LogFormat, ProcessEnv, VARS};
 use weft_diagnose::report::LogWriter;
 use weft_host::collections::CollectTree;
 use weft_pods::cni::CleanupReport;
 use weft_proto::settings::Takeover;
 
-use args::{Cli, Cmd, PolicyCmd};
 use client::Client;
 use out::{Output, Printer, print_stderr};
-
-/// Exit code for an invalid command line or configuration, as in `sysexits.h`.
-const EX_USAGE: u8 = 64;
 
 /// Entry points that the command line calls but does not implement.
 #[derive(Clone, Copy)]
@@ -45,6 +44,8 @@ pub struct Hooks {
     pub daemon: fn(Config) -> anyhow::Result<()>,
     /// Removes everything that weft created on this machine. Called only if no agent is running.
     pub cleanup: fn(&Config) -> anyhow::Result<CleanupReport>,
+    /// Lists what `cleanup` would remove, without changing anything.
+    pub preview_cleanup: fn(&Config) -> anyhow::Result<CleanupReport>,
     /// Runs `agent lab` with the arguments that follow `lab`.
     pub lab: fn(Vec<OsString>) -> anyhow::Result<ExitCode>,
     /// The commit that the binary was built from, if it is a release build.
@@ -57,12 +58,14 @@ pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
         Ok((cli, flags)) => dispatch(cli, &flags, &ProcessEnv, hooks),
         Err(error) => {
             // clap reports help as an error, but help goes to stdout and exits with success.
-            let text = error.render().to_string();
+            let text = error.render();
             if error.use_stderr() {
-                print_stderr(text.trim_end());
+                print_stderr(text.to_string().trim_end());
                 ExitCode::from(EX_USAGE)
             } else {
-                into_exit_code(Printer::default().print(&text).map(|()| ExitCode::SUCCESS))
+                into_exit_code(
+                    Printer::default().print(&format_help(&text)).map(|()| ExitCode::SUCCESS),
+                )
             }
         }
     }
@@ -79,6 +82,7 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
         }
         None | Some(Cmd::Run) => daemon(env, flags, hooks),
         Some(Cmd::Explain { reason }) => into_exit_code(explain::explain(reason.as_deref())),
+        Some(Cmd::Completion { shell }) => into_exit_code(completion::print_script(shell)),
         Some(Cmd::ImportMetallb) => into_exit_code(load_balancer::import_metallb()),
         Some(Cmd::ApiVip(args)) => match Config::parse(env, flags) {
             Ok(config) => {
@@ -95,9 +99,15 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
             }
             Err(errors) => report_config_errors(&errors),
         },
-        Some(Cmd::Takeover { nodes, all: false, check: false, undo, finish: finalize, output })
-            if nodes.is_empty() =>
-        {
+        Some(Cmd::Takeover {
+            nodes,
+            all: false,
+            check: false,
+            undo,
+            finish: finalize,
+            output,
+            ..
+        }) if nodes.is_empty() => {
             if undo || finalize {
                 print_stderr("agent: no nodes selected: name the nodes, or use --all");
                 return ExitCode::from(EX_USAGE);
@@ -110,12 +120,15 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
                 Err(errors) => report_config_errors(&errors),
             }
         }
-        Some(Cmd::Cleanup { stay, output }) => match Config::parse(env, flags) {
+        Some(Cmd::Cleanup { stay, dry_run, output }) => match Config::parse(env, flags) {
+            Ok(config) if dry_run => into_exit_code(preview_cleanup(&config, output.output, hooks)),
             Ok(config) => into_exit_code(cleanup(&config, output.output, stay, hooks)),
             Err(errors) => report_config_errors(&errors),
         },
         Some(command) => match Config::endpoint(env, flags) {
-            Ok(endpoint) => run_client_command(command, &Client::new(endpoint)),
+            Ok(endpoint) => out::with_progress(command.progress_message(), || {
+                run_client_command(command, &Client::new(endpoint))
+            }),
             Err(errors) => report_config_errors(&errors),
         },
     }
@@ -157,8 +170,8 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Policy { ask: PolicyCmd::Explain { from, to, port, output } } => {
             into_exit_code(remote::explain(client, &from, &to, &port, output.output))
         }
-        Cmd::Rmpeer { names, force, output } => {
-            into_exit_code(remote::rmpeer(client, &names, force, output.output))
+        Cmd::Rmpeer { names, force, dry_run, output } => {
+            into_exit_code(remote::rmpeer(client, &names, force, dry_run, output.output))
         }
         Cmd::Connect { targets, replace, output } => {
             into_exit_code(remote::connect(client, &targets, replace, output.output))
@@ -166,11 +179,13 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Forget { targets, output } => {
             into_exit_code(remote::forget(client, &targets, output.output))
         }
-        Cmd::Grow { range, output } => into_exit_code(remote::grow(client, &range, output.output)),
-        Cmd::Recover { yes, force, output } => {
-            into_exit_code(recover::recover(client, yes, force, output.output))
+        Cmd::Grow { range, dry_run, output } => {
+            into_exit_code(remote::grow(client, &range, dry_run, output.output))
         }
-        Cmd::Takeover { nodes, check, undo, finish: finalize, output, .. } => {
+        Cmd::Recover { yes, force, dry_run, output } => {
+            into_exit_code(recover::recover(client, yes && !dry_run, force, output.output))
+        }
+        Cmd::Takeover { nodes, check, undo, finish: finalize, dry_run, output, .. } => {
             let (nodes, output) = (nodes.into_iter().collect_tree(), output.output);
             let desired = match (undo, finalize) {
                 (true, _) => Takeover::Undo,
@@ -179,6 +194,8 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
             };
             if check {
                 into_exit_code(takeover::check(client, &nodes, output))
+            } else if dry_run {
+                into_exit_code(takeover::preview(client, &nodes, desired, output))
             } else {
                 into_exit_code(takeover::run(client, &nodes, desired, output))
             }
@@ -186,12 +203,23 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         // `dispatch` handles these commands, which need no running agent.
         Cmd::Run
         | Cmd::Explain { .. }
+        | Cmd::Completion { .. }
         | Cmd::ApiVip(_)
         | Cmd::ImportMetallb
         | Cmd::Cleanup { .. }
         | Cmd::Version { .. }
         | Cmd::Lab { .. } => ExitCode::FAILURE,
     }
+}
+
+fn preview_cleanup(config: &Config, output: Output, hooks: Hooks) -> anyhow::Result<ExitCode> {
+    let CleanupReport { removed, .. } = (hooks.preview_cleanup)(config)?;
+    if weft_api::find_running_agent(config.http_addr, &config.run_dir).is_some() {
+        print_stderr("note: an agent is running; stop it before the real cleanup");
+    }
+    let text: String = removed.iter().map(|item| format!("would remove {item}\n")).collect();
+    let document = json!({ "dry_run": true, "would_remove": removed });
+    remote::print_result(text + "nothing was changed (dry run)", &document, output)
 }
 
 fn cleanup(config: &Config, output: Output, stay: bool, hooks: Hooks) -> anyhow::Result<ExitCode> {

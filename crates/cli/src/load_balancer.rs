@@ -1,27 +1,14 @@
 //! `agent api-vip` and `agent import-metallb`, which need no running agent.
 
 use std::io::{IsTerminal, Read};
-use std::net::IpAddr;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
+use weft_commands::ApiVipArgs;
 
 use crate::out::{Printer, print_stderr};
 
 const MAX_IMPORT_BYTES: u64 = 16 << 20;
-
-#[derive(Debug, Args)]
-pub(crate) struct ApiVipArgs {
-    /// The virtual IP: an unused address in the subnet of the control plane nodes
-    address: IpAddr,
-    /// The API server's port
-    #[arg(long, default_value_t = 6443, value_parser = clap::value_parser!(u16).range(1..))]
-    port: u16,
-    /// The interface on which to announce the address [default: the one in its subnet]
-    #[arg(long)]
-    interface: Option<String>,
-}
 
 pub(crate) fn api_vip(args: ApiVipArgs) -> Result<ExitCode> {
     weft_balancer::api_vip::run((args.address, args.port).into(), args.interface)

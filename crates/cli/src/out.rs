@@ -1,24 +1,24 @@
-//! The output format option, and output helpers that tolerate a closed pipe.
+//! Output helpers that tolerate a closed pipe.
 
-use std::io::{self, IsTerminal, Write};
+use std::cell::Cell;
+use std::io::{self, Write};
 
-use clap::{Args, ValueEnum};
+pub(crate) use weft_commands::Output;
+use weft_commands::Ticker;
+use weft_commands::terminal::color_verdicts;
+pub(crate) use weft_commands::terminal::{print_stderr, use_color};
 
-/// Output format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub(crate) enum Output {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// JSON, for scripts
-    Json,
+thread_local! {
+    static PROGRESS: Cell<Option<Ticker>> = const { Cell::new(None) };
 }
 
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct OutputArg {
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
-    pub(crate) output: Output,
+/// Reports progress on a terminal while `command` runs. The first output of a [`Printer`] ends the
+/// reports, because a pager may be showing that output.
+pub(crate) fn with_progress<T>(message: Option<&str>, command: impl FnOnce() -> T) -> T {
+    PROGRESS.set(message.and_then(Ticker::start_on_terminal));
+    let result = command();
+    PROGRESS.set(None);
+    result
 }
 
 /// Writes to stdout. If the reader has closed the pipe (`agent status | head -1`), the remaining
@@ -31,6 +31,7 @@ pub(crate) struct Printer {
 impl Printer {
     /// Writes `text`, and adds a newline if it does not end with one.
     pub(crate) fn print(&mut self, text: &str) -> io::Result<()> {
+        PROGRESS.set(None);
         if self.closed || text.is_empty() {
             return Ok(());
         }
@@ -49,20 +50,13 @@ impl Printer {
         }
     }
 
+    /// Like [`Self::print`], but colors verdicts such as `OK` and `DENIED` on a terminal.
+    pub(crate) fn print_verdicts(&mut self, text: &str) -> io::Result<()> {
+        if use_color() { self.print(&color_verdicts(text)) } else { self.print(text) }
+    }
+
     /// Returns true if the reader has closed the pipe.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed
     }
-}
-
-/// Returns true if stdout is a terminal and color is not disabled by `NO_COLOR` or `TERM=dumb`.
-pub(crate) fn use_color() -> bool {
-    io::stdout().is_terminal()
-        && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty())
-        && std::env::var_os("TERM").is_none_or(|v| v != "dumb")
-}
-
-/// Writes one line to stderr. Errors are ignored, because there is nowhere left to report them.
-pub(crate) fn print_stderr(text: &str) {
-    let _ = writeln!(io::stderr().lock(), "{text}");
 }

@@ -73,7 +73,7 @@ fn run_check(client: &Client, file: Option<&Path>, output: Output) -> Result<u8>
         )
     };
     print_warnings(&result.coverage);
-    Printer::default().print(&match output {
+    Printer::default().print_verdicts(&match output {
         Output::Json => serde_json::to_string_pretty(&result)?,
         Output::Text => text,
     })?;

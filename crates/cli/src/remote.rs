@@ -3,14 +3,15 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context;
 use serde_json::{Value, json};
+use weft_commands::StatusSection;
 use weft_host::text::sanitize;
 use weft_proto::api::{ClusterStatus, Health, LeaseInfo, Status};
 use weft_status::cluster;
 use weft_status::format_columns;
 use weft_status::{View, policy, screen, weave};
 
-use crate::args::StatusSection;
 use crate::client::{Client, ClientError, url_encode};
 use crate::out::Output;
 use crate::out::{Printer, print_stderr, use_color};
@@ -67,9 +68,9 @@ fn print_status(
         let color = use_color();
         let (health, text) = render(color);
         if watch && color && output == Output::Text {
-            out.print(&format!("{CLEAR_SCREEN}{text}"))?;
+            out.print_verdicts(&format!("{CLEAR_SCREEN}{text}"))?;
         } else {
-            out.print(&text)?;
+            out.print_verdicts(&text)?;
         }
         if !watch || out.is_closed() {
             return Ok(exit_code(health));
@@ -153,7 +154,7 @@ pub(crate) fn explain(
         Output::Text => response["text"].as_str().unwrap_or_default().to_owned(),
         Output::Json => format!("{response:#}"),
     };
-    Printer::default().print(&text)?;
+    Printer::default().print_verdicts(&text)?;
     let code = if response["unknown"] == true { 2 } else { u8::from(response["allowed"] != true) };
     Ok(ExitCode::from(code))
 }
@@ -236,16 +237,37 @@ pub(crate) fn rmpeer(
     client: &Client,
     names: &[String],
     force: bool,
+    dry_run: bool,
     output: Output,
 ) -> anyhow::Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
     for name in names {
-        if let Err(error) = remove_peer(client, name, force, output) {
+        let run = if dry_run { check_peer_removal } else { remove_peer };
+        if let Err(error) = run(client, name, force, output) {
             print_stderr(&format!("agent: {error:#}"));
             code = ExitCode::FAILURE;
         }
     }
     Ok(code)
+}
+
+/// Sends the request of a dry run. Dry runs have their own routes, because an older agent would
+/// ignore a query parameter and make the change.
+fn send_dry_run(client: &Client, path: &str, body: &str) -> anyhow::Result<String> {
+    client.send_with_token("POST", path, body).context("the dry run failed")
+}
+
+fn check_peer_removal(
+    client: &Client,
+    name: &str,
+    force: bool,
+    output: Output,
+) -> anyhow::Result<ExitCode> {
+    let path = format!("/v1/peers/{}/check?force={force}", url_encode(name));
+    let response: Value = serde_json::from_str(&send_dry_run(client, &path, "")?)?;
+    let text =
+        format!("{name} would be removed, with its {} addresses (dry run)", response["addresses"]);
+    print_result(text, &response, output)
 }
 
 fn remove_peer(
@@ -301,8 +323,18 @@ pub(crate) fn forget(
 }
 
 /// `agent grow`.
-pub(crate) fn grow(client: &Client, range: &str, output: Output) -> anyhow::Result<ExitCode> {
+pub(crate) fn grow(
+    client: &Client,
+    range: &str,
+    dry_run: bool,
+    output: Output,
+) -> anyhow::Result<ExitCode> {
     let body = json!({ "range": range });
+    if dry_run {
+        send_dry_run(client, "/v1/ranges/check", &body.to_string())?;
+        let text = format!("{range} would become part of the pod network (dry run)");
+        return print_result(text, &json!({ "range": range, "dry_run": true }), output);
+    }
     client.send_with_token("POST", "/v1/ranges", &body.to_string())?;
     print_result(format!("{range} is now part of the pod network"), &body, output)
 }

@@ -2,19 +2,11 @@
 
 use std::process::ExitCode;
 
-use clap::Args;
+use weft_commands::{Output, ServicesArgs};
 use weft_status::services::render;
 
 use crate::client::{Client, url_encode};
-use crate::out::{Output, OutputArg, Printer};
-
-#[derive(Debug, Args)]
-pub(crate) struct ServicesArgs {
-    /// Show only matching Services: a prefix of NAME or NAMESPACE/NAME, or an IP address
-    service: Option<String>,
-    #[command(flatten)]
-    output: OutputArg,
-}
+use crate::out::Printer;
 
 pub(crate) fn services(client: &Client, args: &ServicesArgs) -> anyhow::Result<ExitCode> {
     let filter = url_encode(args.service.as_deref().unwrap_or_default());

@@ -4,7 +4,6 @@
 mod notes;
 mod progress;
 mod screen;
-mod ticker;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -12,6 +11,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use weft_commands::Ticker;
 use weft_host::collections::CollectTree;
 use weft_proto::api::{NodeTakeover, Reason, Stage, TakeoverRequest};
 use weft_proto::settings::Takeover;
@@ -21,7 +21,6 @@ use crate::out::Output;
 use crate::out::{Printer, print_stderr};
 use progress::{Progress, check_old_agents, evaluate_step, plan_order};
 use screen::{describe_step, table, takeover_command};
-use ticker::Ticker;
 
 /// Time for a node to complete a migration step. Its agent restarts during the step, and the local
 /// agent may too.
@@ -61,6 +60,31 @@ pub(crate) fn check(
     Printer::default().print(&text)?;
     let is_unblocked = |node: &NodeTakeover| node.stage.is_some() && node.obstacles.is_empty();
     Ok(if nodes.iter().all(is_unblocked) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// `agent takeover --dry-run`. Runs the checks that precede a step, and lists its nodes in order.
+/// The exit code is 1 if the step would stop early.
+pub(crate) fn preview(
+    client: &Client,
+    names: &NodeNames,
+    desired: Takeover,
+    output: Output,
+) -> anyhow::Result<ExitCode> {
+    let nodes = fetch_progress(client)?;
+    ensure_nodes_exist(&nodes, names)?;
+    let order = plan_order(&nodes, names, desired).map_err(anyhow::Error::msg)?;
+    if desired == Takeover::Finish {
+        await_old_agents(client, nodes.clone(), names)?;
+    }
+    let text = match output {
+        Output::Json => json!({ "dry_run": true, "nodes": order }).to_string(),
+        Output::Text => {
+            let steps = order.iter().map(|node| screen::describe_planned_step(node, desired));
+            steps.collect::<String>() + "nothing was changed (dry run)"
+        }
+    };
+    Printer::default().print(&text)?;
+    Ok(u8::from(order.iter().any(|node| screen::is_blocked(node, desired))).into())
 }
 
 /// Runs a migration step on the selected nodes, one at a time. The exit code is 1 if the command

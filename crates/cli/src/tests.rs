@@ -24,6 +24,7 @@ fn hooks() -> Hooks {
             Ok(())
         },
         cleanup: |_| Ok(CleanupReport::default()),
+        preview_cleanup: |_| Ok(CleanupReport::default()),
         lab: |args| Ok(ExitCode::from(u8::try_from(args.len()).unwrap())),
         commit: None,
     }

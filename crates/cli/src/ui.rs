@@ -13,25 +13,15 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use clap::Args;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use weft_api::ui::{PATHS, add_security_headers, page_response};
 use weft_api::{Limits, constant_time_eq, serve_ui_proxy};
+use weft_commands::UiArgs;
 use weft_host::machine;
 
 use crate::client::{Client, ClientError};
 use crate::out::Printer;
-
-#[derive(Debug, Args)]
-pub(crate) struct UiArgs {
-    /// Port to listen on, at 127.0.0.1; by default, any free port
-    #[arg(long, default_value_t = 0, hide_default_value = true)]
-    port: u16,
-    /// Exit when stdin is closed (for `kubectl exec -i` and `ssh`, which send no signal)
-    #[arg(long)]
-    until_eof: bool,
-}
 
 struct Proxy {
     client: Client,

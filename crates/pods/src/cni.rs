@@ -270,16 +270,20 @@ pub fn uses_plugin(conf: &Value, plugin: &str) -> bool {
     }
 }
 
-/// Removes all installed files (`agent cleanup`). Returns what was removed and what could not be
-/// removed.
-pub fn uninstall(config: &Config) -> CleanupReport {
+/// Returns the paths at which weft may have installed a file.
+pub fn installed_paths(config: &Config) -> impl Iterator<Item = PathBuf> {
     let is_weft_link = |path: &PathBuf| fs::read_link(path).is_ok_and(|to| to == Path::new(PLUGIN));
     let loopbacks = bin_dirs(config).map(|dir| dir.join(LOOPBACK)).filter(is_weft_link);
     let lists = conf_dirs(config)
         .flat_map(|dir| [PRIORITY_CONFLIST, CONFLIST, BAD_CONFLIST].map(|name| dir.join(name)));
-    let files = loopbacks.chain(lists).chain(bin_dirs(config).map(|dir| dir.join(PLUGIN)));
+    loopbacks.chain(lists).chain(bin_dirs(config).map(|dir| dir.join(PLUGIN)))
+}
+
+/// Removes all installed files (`agent cleanup`). Returns what was removed and what could not be
+/// removed.
+pub fn uninstall(config: &Config) -> CleanupReport {
     let mut cleaned = CleanupReport::default();
-    for file in files {
+    for file in installed_paths(config) {
         let path = file.display();
         match fs::remove_file(&file) {
             Ok(()) => cleaned.removed.push(path.to_string()),

@@ -90,7 +90,9 @@ fn migrate_undo_and_finish(network: PreviousCni, kubernetes: bool) -> Result<()>
         output.contains("takeover --all") && output.matches("can migrate").count() == 3,
         "{output}"
     );
-    ensure!(unmigrated_per_node(&cluster, &old)? == [2; 3], "--check migrated pods");
+    let output = takeover_succeeds(cluster.node(2), &["--all", "--dry-run"])?;
+    ensure!(output.matches("would migrate 2 pods").count() == 3, "{output}");
+    ensure!(unmigrated_per_node(&cluster, &old)? == [2; 3], "a dry run migrated pods");
     let traffic = start_all_pairs(&old.pods)?;
     takeover_succeeds(cluster.node(2), &["--all"])?;
     ensure!(unmigrated_per_node(&cluster, &old)? == [0; 3], "not all pods were migrated");
@@ -123,6 +125,9 @@ fn migrate_undo_and_finish(network: PreviousCni, kubernetes: bool) -> Result<()>
             Ok(nodes.iter().all(|node| node.old_agent.is_none()))
         })?;
     }
+    let output = takeover_succeeds(cluster.node(1), &["--finish", "--all", "--dry-run"])?;
+    ensure!(output.matches("would permanently remove").count() == 3, "{output}");
+    wait_stages(cluster.node(1), &[Some(Stage::Over); 3])?;
     takeover_succeeds(cluster.node(1), &["--finish", "--all"])?;
     for node in cluster.nodes() {
         let links = node.exec(&["ip", "-br", "link"])?;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
-use clap::{Args, value_parser};
+use weft_commands::CaptureArgs;
 use weft_diagnose::Request;
 use weft_diagnose::capture::{CaptureSpec, Packet, Packets, pcapng};
 use weft_host::text::{pluralize, sanitize};
@@ -18,26 +18,6 @@ use crate::out::print_stderr;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two fetches of captured packets from the agent while few packets arrive.
 const PACKET_FETCH_INTERVAL: Duration = Duration::from_millis(100);
-
-#[derive(Debug, Args)]
-pub(crate) struct CaptureArgs {
-    /// Pod to capture: NAMESPACE/NAME, NAME or its IP address
-    pod: String,
-    /// Capture only the traffic to and from this pod or IP address
-    peer: Option<String>,
-    /// Also capture at the peer, into the same file
-    #[arg(long, requires = "peer")]
-    both: bool,
-    /// Capture only TCP, UDP and SCTP packets with this source or destination port
-    #[arg(long, value_parser = value_parser!(u16).range(1..))]
-    port: Option<u16>,
-    /// Stop after this many seconds, up to 3600
-    #[arg(long, default_value_t = 60, value_parser = value_parser!(u16).range(1..=3600))]
-    seconds: u16,
-    /// Stop after this many packets
-    #[arg(short, long)]
-    count: Option<usize>,
-}
 
 /// `agent capture`.
 pub(crate) fn capture(client: &Client, args: &CaptureArgs) -> ExitCode {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use serde::de::DeserializeOwned;
 use weft_diagnose::{LocateResult, Request};
 use weft_host::text::join_first;
 use weft_proto::api::Status;
@@ -13,7 +14,7 @@ use super::{parse_reply, run_on_nodes};
 use crate::client::Client;
 
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
-const SERVICE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const API_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A pod, a node, or an external address.
 #[derive(Debug, Clone)]
@@ -82,12 +83,18 @@ pub(super) fn locate_destination(client: &Client, name: &str) -> anyhow::Result<
 
 /// Returns the cluster IPs of the Service `NAMESPACE/NAME`, of which there is at least one.
 pub(super) fn cluster_ips(client: &Client, name: &str) -> anyhow::Result<Vec<IpAddr>> {
-    let local: Status = client.get_json("/v1/status")?;
-    let request = Request::LocateService(name.to_owned());
-    let replies = run_on_nodes(client, &[local.node.name], &request, SERVICE_LOOKUP_TIMEOUT)?;
-    let addresses: Vec<IpAddr> =
-        parse_reply(replies.first().context("the agent returned no reply")?)
-            .map_err(|why| anyhow!("{why}"))?;
+    let addresses: Vec<IpAddr> = look_up(client, &Request::LocateService(name.to_owned()))?;
     ensure!(!addresses.is_empty(), "there is no Service `{name}` with a cluster IP");
     Ok(addresses)
+}
+
+/// Sends the local agent a request that it answers by querying the API server.
+pub(super) fn look_up<T: DeserializeOwned>(
+    client: &Client,
+    request: &Request,
+) -> anyhow::Result<T> {
+    let local: Status = client.get_json("/v1/status")?;
+    let replies = run_on_nodes(client, &[local.node.name], request, API_LOOKUP_TIMEOUT)?;
+    parse_reply(replies.first().context("the agent returned no reply")?)
+        .map_err(|why| anyhow!("{why}"))
 }

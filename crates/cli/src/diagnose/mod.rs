@@ -6,6 +6,7 @@ mod endpoints;
 mod report;
 mod test;
 mod trace;
+mod workloads;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -19,10 +20,10 @@ use weft_host::text::sanitize;
 use crate::client::Client;
 use crate::out::print_stderr;
 
-pub(crate) use capture::{CaptureArgs, capture};
-pub(crate) use report::{ReportArgs, report};
-pub(crate) use test::{TestArgs, test};
-pub(crate) use trace::{TraceArgs, trace};
+pub(crate) use capture::capture;
+pub(crate) use report::report;
+pub(crate) use test::test;
+pub(crate) use trace::trace;
 
 /// Names of the diagnostic commands, except `report`, which is also a single-node command.
 pub(crate) const COMMANDS: &[&str] = &["test", "trace", "capture"];

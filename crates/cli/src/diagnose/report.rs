@@ -4,10 +4,10 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
+use weft_commands::ReportArgs;
 use weft_diagnose::Request;
 use weft_diagnose::report::Files;
 use weft_diagnose::report::pseudonyms::Pseudonyms;
@@ -22,27 +22,6 @@ use crate::out::print_stderr;
 /// pass through the memory of the local agent.
 const MAX_CONCURRENT_NODES: usize = 4;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Args)]
-#[group(skip)]
-#[command(group = clap::ArgGroup::new("archive").args(["nodes", "all"]))]
-pub(crate) struct ReportArgs {
-    /// Write an archive as with --all, but only of these nodes
-    nodes: Vec<String>,
-    /// Write a tar.gz archive to stdout with the status, log and kernel state of all nodes (no
-    /// keys)
-    #[arg(short, long)]
-    all: bool,
-    /// In the archive, replace node, host, namespace, pod and policy names with pseudonyms
-    #[arg(long, requires = "archive")]
-    no_names: bool,
-}
-
-impl ReportArgs {
-    pub(crate) fn is_archive(&self) -> bool {
-        self.all || !self.nodes.is_empty()
-    }
-}
 
 struct Archive<W: Write> {
     tar: tar::Builder<GzEncoder<W>>,

@@ -1,13 +1,13 @@
 //! `agent test`.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use clap::Args;
 use serde_json::json;
 use weft_api::messages::{NodeReply, StepError};
+use weft_commands::{EX_USAGE, Output, TestArgs};
 use weft_diagnose::Request;
 use weft_diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 use weft_diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
@@ -16,8 +16,7 @@ use weft_host::text::{pluralize, sanitize};
 use super::endpoints::cluster_ips;
 use super::{exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
-use crate::out::Printer;
-use crate::out::{Output, OutputArg};
+use crate::out::{Printer, print_stderr};
 
 /// Base timeout for the first step of `agent test`, in which the nodes open their probe ports. A
 /// node that takes longer is excluded from the test.
@@ -28,23 +27,6 @@ const BEGIN_TIMEOUT_PER_NODE: Duration = Duration::from_millis(30);
 /// Timeout for each of the later steps of `agent test`: sending the probes, and collecting the
 /// counts. Sending takes 2 s if packets are lost.
 const STEP_TIMEOUT: Duration = Duration::from_secs(6);
-
-#[derive(Debug, Args)]
-pub(crate) struct TestArgs {
-    /// Test only between these nodes; by default, all nodes (at most 256)
-    nodes: Vec<String>,
-    /// Also connect from every node to this TCP server; HOST may be a Service as NAMESPACE/NAME
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
-    to: Vec<Server>,
-    /// Also query this DNS server from every node
-    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = parse_dns_server)]
-    dns: Vec<SocketAddr>,
-    /// Name to look up on the --dns servers
-    #[arg(long, default_value = "kubernetes.default.svc.cluster.local", value_parser = parse_dns_name)]
-    name: String,
-    #[command(flatten)]
-    output: OutputArg,
-}
 
 /// A value of `--to`.
 #[derive(Debug, Clone)]
@@ -82,27 +64,33 @@ fn parse_server(text: &str) -> Result<Server, String> {
     Ok(Server::Host(text.to_owned(), address))
 }
 
-fn parse_dns_server(text: &str) -> Result<SocketAddr, &'static str> {
-    let plain = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53));
-    plain.or_else(|_| text.parse()).map_err(|_| "expected an IP address, such as 10.96.0.10")
-}
-
-fn parse_dns_name(text: &str) -> Result<String, String> {
-    encode_query(text).map(|_| text.to_owned())
+/// Validates `--name` and parses `--to`. The shared command-line parser cannot do that, because host
+/// names must be resolved on the node.
+fn parse_servers(args: &TestArgs) -> Result<Vec<Server>, String> {
+    let invalid =
+        |flag: &str, value: &str, why| format!("invalid value '{value}' for '{flag}': {why}");
+    encode_query(&args.name).map_err(|why| invalid("--name", &args.name, why))?;
+    args.to.iter().map(|it| parse_server(it).map_err(|why| invalid("--to", it, why))).collect()
 }
 
 /// `agent test`.
 pub(crate) fn test(client: &Client, args: &TestArgs) -> ExitCode {
-    exit_code(run(client, args))
+    match parse_servers(args) {
+        Ok(servers) => exit_code(run(client, args, &servers)),
+        Err(why) => {
+            print_stderr(&format!("error: {why}"));
+            ExitCode::from(EX_USAGE)
+        }
+    }
 }
 
-fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
+fn run(client: &Client, args: &TestArgs, servers: &[Server]) -> anyhow::Result<bool> {
     ensure!(
         args.to.len() + args.dns.len() <= MAX_EXTERNAL_TARGETS,
         "--to and --dns: at most {MAX_EXTERNAL_TARGETS} servers in total"
     );
     let start = Instant::now();
-    let targets = args.to.iter().map(|it| it.resolve(client)).collect::<Result<_, _>>()?;
+    let targets = servers.iter().map(|it| it.resolve(client)).collect::<Result<_, _>>()?;
     let plan = Plan { dns: args.dns.clone(), name: args.name.clone(), ..Plan::default() };
     let test = run_test_steps(client, &args.nodes, Test { plan, targets, ..Test::default() })?;
     let mut checks = test.evaluate();
@@ -117,7 +105,7 @@ fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
         ),
         Output::Text => checks.iter().map(format_check).chain([format!("\n{summary}")]).collect(),
     };
-    Printer::default().print(&text)?;
+    Printer::default().print_verdicts(&text)?;
     ensure!(!untested, "nothing to test: start a pod or a second node, or name a server with --to");
     Ok(failed.is_none())
 }

@@ -6,20 +6,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use clap::{Args, value_parser};
 use serde_json::json;
+use weft_commands::{Output, TCP, TraceArgs};
 use weft_diagnose::Request;
 use weft_diagnose::destination::{Destination, Query};
 use weft_diagnose::test::evaluate::{Check, CheckResult, Test};
-use weft_diagnose::trace::{Flow, Hop, MAX_WATCH_SECONDS, Step};
+use weft_diagnose::trace::{Flow, Hop, Step};
 use weft_host::text::{join_first, sanitize};
 use weft_kube::service_backends::Frontend;
 
-use super::endpoints::{locate, locate_destination};
 use super::test::run_test_steps;
+use super::workloads::locate_end;
 use super::{exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
-use crate::out::{Output, OutputArg};
 use crate::out::{Printer, print_stderr};
 
 const HOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,32 +31,6 @@ const SNAT_CAVEAT: &str = "SNAT may replace the client's address on the way, so 
                            predicted. Trace to an endpoint, or connect and run `agent flows --all`";
 /// Maximum number of nodes that a traced packet visits: the sender, one relay and the receiver.
 const MAX_HOPS: usize = 3;
-const PROTOCOLS: [(&str, u8); 3] = [("tcp", 6), ("udp", 17), ("sctp", 132)];
-
-#[derive(Debug, Args)]
-pub(crate) struct TraceArgs {
-    /// Source: a pod (NAMESPACE/NAME, NAME or its IP address), or a node's IP address
-    from: String,
-    /// Destination: a pod, a Service (NAMESPACE/NAME), or any IP address
-    to: String,
-    /// Destination port as PORT or PORT/PROTOCOL: 80, 53/udp
-    #[arg(value_parser = parse_port)]
-    port: (u16, usize),
-    /// Also wait up to SECONDS (at most 30) for a real packet, and follow it through the nodes'
-    /// firewalls
-    #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u8).range(1..=i64::from(MAX_WATCH_SECONDS)))]
-    watch: Option<u8>,
-    #[command(flatten)]
-    output: OutputArg,
-}
-
-/// Parses `PORT` or `PORT/PROTOCOL` into the port number and an index into [`PROTOCOLS`].
-fn parse_port(text: &str) -> Result<(u16, usize), &'static str> {
-    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = PROTOCOLS.iter().position(|(name, _)| name.eq_ignore_ascii_case(protocol));
-    let port = number.parse().ok().filter(|port| *port > 0).zip(protocol);
-    port.ok_or("expected a port from 1 to 65535, such as 80, 53/udp or 9/sctp")
-}
 
 /// A node that the packet visits, or the path between two nodes, with the steps that happen there.
 type Stage = (String, Vec<Step>);
@@ -105,14 +78,15 @@ pub(crate) fn trace(client: &Client, args: &TraceArgs) -> ExitCode {
 }
 
 fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
-    let (mut from, mut to) = (locate(client, &args.from)?, locate_destination(client, &args.to)?);
+    let mut from = locate_end(client, &args.from, args.namespace.as_deref(), None)?;
+    let mut to = locate_end(client, &args.to, args.namespace.as_deref(), Some(&from))?;
     let pairs =
         from.addresses.iter().flat_map(|from| to.addresses.iter().map(move |to| (*from, *to)));
     let pair = pairs.into_iter().find(|(from, to)| from.is_ipv4() == to.is_ipv4());
     let pair =
         pair.with_context(|| format!("{from} and {to} have no addresses of the same family"))?;
     (from.addresses, to.addresses) = (vec![pair.0], vec![pair.1]);
-    let ((protocol, number), port) = (PROTOCOLS[args.port.1], args.port.0);
+    let ((protocol, number), port) = (args.port.protocol.unwrap_or(TCP), args.port.number);
     let flow = Flow { from: pair.0, to: pair.1, protocol: number, port };
     let protocol = protocol.to_uppercase();
     let node =
@@ -155,7 +129,7 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
         }
         Output::Text => render(&title, &route.stages, &summary),
     };
-    Printer::default().print(&text)?;
+    Printer::default().print_verdicts(&text)?;
     Ok(ExitCode::from(code))
 }
 

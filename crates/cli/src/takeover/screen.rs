@@ -87,6 +87,25 @@ pub(super) fn next_step_hint(nodes: &[NodeTakeover]) -> Option<String> {
     ))
 }
 
+/// Returns true if the `desired` step is known to fail on this node.
+pub(super) fn is_blocked(node: &NodeTakeover, desired: Takeover) -> bool {
+    node.stage.is_none() || desired == Takeover::On && !node.obstacles.is_empty()
+}
+
+/// Returns a node's line in the output of a dry run.
+pub(super) fn describe_planned_step(node: &NodeTakeover, desired: Takeover) -> String {
+    let pods = pluralize(node.pods.len(), "pod");
+    let network = node.network.as_deref().unwrap_or("the previous CNI plugin");
+    let step = match (desired, node.stage) {
+        _ if is_blocked(node, desired) => describe_state(node),
+        (Takeover::On, Some(Stage::Before)) => format!("would migrate {pods} from {network}"),
+        (Takeover::Undo, Some(Stage::Over)) => format!("would roll back {pods} to {network}"),
+        (Takeover::Finish, Some(Stage::Over)) => format!("would permanently remove {network}"),
+        _ => "needs no change".to_owned(),
+    };
+    sanitize(&format!("{}  {step}", node.name)) + "\n"
+}
+
 /// Describes the step that a node has completed.
 pub(super) fn describe_step(before: &NodeTakeover, desired: Takeover, seconds: u64) -> String {
     let pods = pluralize(before.pods.len(), "pod");

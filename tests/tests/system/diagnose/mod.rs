@@ -4,8 +4,10 @@
 mod capture;
 mod report;
 mod services;
+mod terminal;
 mod test;
 mod trace;
+mod workloads;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
@@ -66,7 +68,7 @@ impl CommandOutput {
     }
 }
 
-fn agent_command(node: &Node, line: &str) -> Command {
+pub(crate) fn agent_command(node: &Node, line: &str) -> Command {
     let mut command = node.spec().command();
     command.args(line.split_whitespace());
     command

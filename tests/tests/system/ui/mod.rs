@@ -3,6 +3,7 @@
 mod access;
 mod costs;
 pub(crate) mod flows;
+mod follow;
 mod large;
 mod live;
 mod load_balancer;

@@ -1,21 +1,28 @@
 //! Prints what the command is waiting for, so that no step is silent for long.
 
+use std::io::{IsTerminal, stderr};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::out::print_stderr;
+use crate::terminal::print_stderr;
 
 const PRINT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Prints the latest status to stderr at a fixed interval until it is dropped. It has its own
 /// thread, because one request to an agent can take longer than the interval.
-pub(super) struct Ticker {
+pub struct Ticker {
     running: Option<(mpsc::Sender<String>, JoinHandle<()>)>,
 }
 
 impl Ticker {
-    pub(super) fn start(status: impl Into<String>) -> Self {
+    /// Starts a ticker only if stderr is a terminal, so that scripts get no extra output.
+    pub fn start_on_terminal(status: &str) -> Option<Self> {
+        stderr().is_terminal().then(|| Self::start(status))
+    }
+
+    /// Starts a ticker, which prints nothing during its first interval.
+    pub fn start(status: impl Into<String>) -> Self {
         let (updates, receiver) = mpsc::channel();
         let mut status = status.into();
         let print = move || {
@@ -40,7 +47,7 @@ impl Ticker {
     }
 
     /// Replaces the status that is printed next.
-    pub(super) fn update(&self, status: String) {
+    pub fn update(&self, status: String) {
         if let Some((updates, _)) = &self.running {
             let _ = updates.send(status);
         }

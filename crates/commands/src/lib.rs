@@ -1,0 +1,18 @@
+//! The command-line definition and the terminal output that `agent` and `kubectl weft` share.
+//!
+//! This crate runs no command, and builds for macOS as well as Linux.
+
+#[allow(missing_docs, reason = "clap would show the comments as help")]
+mod commands;
+pub mod help;
+#[allow(missing_docs, reason = "clap would show the comments as help")]
+mod options;
+pub mod terminal;
+mod ticker;
+
+pub use commands::*;
+pub use options::*;
+pub use ticker::Ticker;
+
+/// Exit code for an invalid command line or configuration, as in `sysexits.h`.
+pub const EX_USAGE: u8 = 64;
