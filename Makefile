@@ -1,7 +1,7 @@
 # Every target installs what it needs, without prompting.
 #   make lab [ARGS="--nodes 5"]   run a cluster on this machine until Ctrl-C
 #   make programs                 build the agent and the CNI plugin, in target/programs
-#   make build                    the same, plus the tools for tests and benchmarks
+#   make build                    the same, plus the kubectl plugin and the tools for tests
 #   make test                     run all tests, including those with real packets (root or sudo);
 #                                 ARGS="faults:: chaos::" selects tests by name
 #   make test-quick ARGS=policy::   run system tests on an unoptimized, incremental build
@@ -97,7 +97,7 @@ programs lab-programs:
 
 build: programs
 	cargo build --release --locked --workspace --bins
-	@cd target/$(TRIPLE)/release && ln -f agent bench e2e-server weft-image $(CURDIR)/$(BIN)
+	@cd target/$(TRIPLE)/release && ln -f agent bench e2e-server kubectl-weft weft-image $(CURDIR)/$(BIN)
 
 build-tests: build
 	$(CARGO_TEST) --no-run
@@ -124,9 +124,10 @@ test-quick: QUICK := --config .cargo/quick.toml --release --locked --workspace
 test-quick: export WEFT_BIN_DIR := $(CURDIR)/target/quick
 test-quick:
 	@bash tests/setup.sh test
-	cargo build $(QUICK) --bin agent --bin weft --bin e2e-server --bin weft-image --test system
+	cargo build $(QUICK) --bin agent --bin weft --bin kubectl-weft --bin e2e-server \
+	    --bin weft-image --test system
 	@mkdir -p $(WEFT_BIN_DIR)
-	@cd target/$(TRIPLE)/release && ln -f agent weft e2e-server weft-image $(WEFT_BIN_DIR)
+	@cd target/$(TRIPLE)/release && ln -f agent weft kubectl-weft e2e-server weft-image $(WEFT_BIN_DIR)
 	@skip=$$(bash tests/unsupported) && \
 	    bash tests/run.sh 'cargo test $(QUICK) --test system' $(ARGS) $$skip
 

@@ -34,3 +34,17 @@ jobs:
           bash .ci/run
       # A separate step, because a new advisory can fail it even if the change is correct.
       - run: make advisories
+
+  # Builds the kubectl plugin, the only binary that runs on macOS.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: |
+          rustup toolchain install 1.95.0 --profile minimal
+          RUSTUP_TOOLCHAIN=1.95.0 bash deploy/release/macos.sh

@@ -38,7 +38,27 @@ jobs:
           make advisories
           make release-check
 
+  # Builds the kubectl plugin, the only binary that runs on macOS.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: |
+          rustup toolchain install 1.95.0 --profile minimal
+          RUSTUP_TOOLCHAIN=1.95.0 bash deploy/release/macos.sh
+      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
+        with:
+          name: macos
+          path: target/macos/
+          if-no-files-found: error
+
   build:
+    needs: macos
     runs-on: ubuntu-24.04
     # The build is reproducible: the same commit in this image yields identical artifacts.
     container: rust:1.95.0-bookworm
@@ -49,8 +69,13 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          name: macos
+          path: target/macos
       - name: Build
         env:
+          MACOS_DIR: target/macos
           OWNER: ${{ github.repository_owner }}
           SOURCE: ${{ github.server_url }}/${{ github.repository }}
         run: |

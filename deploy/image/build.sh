@@ -79,6 +79,9 @@ for triple in "${triples[@]}"; do
     cargo build --locked --profile "$profile" --target "$triple" "${flags[@]}" \
         "${packages[@]}" --bin agent
     CARGO_BUILD_TARGET=$triple bash cni-shim/build.sh "$profile" "$built/weft" "${flags[@]}"
+    # The kubectl plugin is not in the image, but a release needs it with the same linker and flags.
+    [ "$profile" != dist ] ||
+        cargo build --locked --profile dist --target "$triple" "${flags[@]}" -p weft-kubectl
     [ "$triple" != "$host" ] || "$built/agent" --version
     args+=(--bin-dir "$built")
 done

@@ -4,6 +4,7 @@
 #   ARCH="amd64 arm64"         target architectures; default: both
 #   IMAGE=ghcr.io/OWNER/weft   where the image will be pulled from
 #   SOURCE=https://github.com/OWNER/weft   the repository URL, for links to the docs
+#   MACOS_DIR=DIR              the kubectl plugin as built on macOS, in DIR/ARCH/kubectl-weft
 #   OUT_DIR=DIR                output directory; default: target/release-VERSION
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."

@@ -6,10 +6,12 @@
 #   licenses, as weft-VERSION-licences.txt
 #   IMAGE=ghcr.io/OWNER/weft   where the image will be pulled from; the manifest and chart then
 #                              also pin its digest. A manually loaded image has no digest
-#   SOURCE=https://github.com/OWNER/weft   the repository URL, for the alerts' runbook links
+#   SOURCE=https://github.com/OWNER/weft   the repository URL, for the runbook links and for krew
+#   MACOS_DIR=DIR              the kubectl plugin as built on macOS, in DIR/ARCH/kubectl-weft
 set -euo pipefail
 out=$(realpath "$1")
 shift
+macos=${MACOS_DIR:+$(realpath "$MACOS_DIR")}
 programs=()
 for entry in "$@"; do programs+=("${entry%%=*}=$(realpath "${entry#*=}")"); done
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -45,7 +47,19 @@ cp deploy/alerts.yaml "$out/weft-alerts.yaml"
 
 cp deploy/crds.yaml "$out/weft-crds.yaml"
 cp deploy/dashboard.json "$out/weft-dashboard.json"
-cp deploy/kubectl-weft "$out/kubectl-weft"
+
+pack_kubectl_plugin() { # OS-ARCH BIN_DIR
+    local directory=kubectl-weft-$version-$1
+    install -D -t "$work/$directory" "$2/kubectl-weft"
+    install -m 644 -t "$work/$directory" LICENSE
+    install -m 644 "$out/weft-$version-licences.txt" "$work/$directory/LICENCES-OF-OTHERS"
+    archive "$directory.tar.gz" "$directory"
+}
+for entry in "${programs[@]}"; do pack_kubectl_plugin "linux-${entry%%=*}" "${entry#*=}"; done
+if [ -n "$macos" ]; then
+    for bin_dir in "$macos"/*; do pack_kubectl_plugin "darwin-${bin_dir##*/}" "$bin_dir"; done
+fi
+bash deploy/release/krew-manifest "$version" "$out" >"$out/weft-krew.yaml"
 
 # The chart renders these.
 cp -rL deploy/chart/weft "$work/weft"

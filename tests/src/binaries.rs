@@ -19,6 +19,11 @@ pub fn shim() -> Result<PathBuf> {
     find("weft")
 }
 
+/// Returns the path of the kubectl plugin.
+pub fn kubectl_plugin() -> Result<PathBuf> {
+    find("kubectl-weft")
+}
+
 /// Returns the path of the server that runs in the pods of the end-to-end tests.
 pub fn e2e_server() -> Result<PathBuf> {
     find("e2e-server")

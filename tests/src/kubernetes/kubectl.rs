@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
 
-use crate::manifest;
+use crate::binaries;
 
 /// Flag that limits the duration of each request.
 const REQUEST_TIMEOUT_FLAG: &str = "--request-timeout=20s";
@@ -69,7 +69,8 @@ impl Kubectl {
 
     /// Builds a `kubectl weft` command that uses the plugin of this checkout.
     pub fn weft_command(&self, arguments: &[&str]) -> Result<Command> {
-        let extra_dirs = [manifest::path("deploy"), self.exe.with_file_name("")];
+        let extra_dirs =
+            [binaries::kubectl_plugin()?.with_file_name(""), self.exe.with_file_name("")];
         let path = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths(extra_dirs.into_iter().chain(env::split_paths(&path)))?;
         let mut command = self.command();

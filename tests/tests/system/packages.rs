@@ -14,6 +14,7 @@ use weft_tests::{Result, binaries, manifest, stub_scripts};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const IMAGE_NAME: &str = "ghcr.io/example/weft";
+const SOURCE: &str = "https://github.com/example/weft";
 const MANIFESTS: [&str; 2] = ["deploy/daemonset.yaml", "deploy/cleanup/daemonset.yaml"];
 
 fn output(command: &mut Command) -> Result<String> {
@@ -32,7 +33,7 @@ fn stub_binary(name: &str) -> Binary {
     Binary { name: name.to_owned(), bytes }
 }
 
-/// Packs two stub binaries into `out`, using the scripts of the checkout `from`.
+/// Packs stub binaries into `out`, using the scripts of the checkout `from`.
 fn pack(from: &Path, scratch: &TempDir, out: &str) -> Result<PathBuf> {
     let version = output(Command::new("bash").arg(from.join("deploy/release/version")))?;
     let version = version.trim();
@@ -42,6 +43,10 @@ fn pack(from: &Path, scratch: &TempDir, out: &str) -> Result<PathBuf> {
     for program in &all {
         fs::write(programs.join(&program.name), &program.bytes)?;
     }
+    fs::write(programs.join("kubectl-weft"), "linux")?;
+    let macos = scratch.join("macos");
+    fs::create_dir_all(macos.join("arm64"))?;
+    fs::write(macos.join("arm64/kubectl-weft"), "darwin")?;
     let out = scratch.join(out);
     fs::create_dir_all(&out)?;
     let labels = Labels {
@@ -59,6 +64,8 @@ fn pack(from: &Path, scratch: &TempDir, out: &str) -> Result<PathBuf> {
             .arg(&out)
             .arg(format!("amd64={}", programs.display()))
             .env("IMAGE", IMAGE_NAME)
+            .env("SOURCE", SOURCE)
+            .env("MACOS_DIR", macos)
             .env("SOURCE_DATE_EPOCH", "1767225600"),
     )?;
     Ok(out)
@@ -89,7 +96,8 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
     let names: Vec<_> = one.keys().map(String::as_str).collect();
     let expected = [
         "SHA256SUMS",
-        "kubectl-weft",
+        "kubectl-weft-0-darwin-arm64.tar.gz",
+        "kubectl-weft-0.tar.gz",
         "weft-0-licences.txt",
         "weft-0.tar.gz",
         "weft-alerts.yaml",
@@ -98,6 +106,7 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
         "weft-crds.yaml",
         "weft-dashboard.json",
         "weft-image-0.tar",
+        "weft-krew.yaml",
         "weft.yaml",
         "weft_0_amd64.deb",
     ]
@@ -125,6 +134,29 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
     let manifest = String::from_utf8_lossy(&one["weft.yaml"]);
     let cleanup = String::from_utf8_lossy(&one["weft-cleanup.yaml"]);
     ensure!([&chart, &*manifest, &*cleanup].map(count) == [3, 1, 2], "{image}");
+    Ok(())
+}
+
+#[test]
+fn the_krew_manifest_describes_the_plugins_archives() -> Result {
+    let scratch = TempDir::new();
+    let out = pack(&manifest::path(""), &scratch, "out")?;
+    let krew: Value = serde_saphyr::from_str(&fs::read_to_string(out.join("weft-krew.yaml"))?)?;
+    ensure!(krew["spec"]["version"] == format!("v{VERSION}"), "{krew}");
+    for (index, (os, arch)) in [("darwin", "arm64"), ("linux", "amd64")].into_iter().enumerate() {
+        let platform = &krew["spec"]["platforms"][index];
+        let field = |path| platform.pointer(path).and_then(Value::as_str).context(path);
+        assert_eq!(
+            platform["selector"]["matchLabels"],
+            serde_json::json!({ "os": os, "arch": arch })
+        );
+        let file = field("/uri")?.strip_prefix(&format!("{SOURCE}/releases/download/v{VERSION}/"));
+        let archive = out.join(file.context("the URL is not that of the release")?);
+        assert_eq!(&output(Command::new("sha256sum").arg(&archive))?[..64], field("/sha256")?);
+        let binary = field("/files/0/from")?.replace('*', field("/bin")?);
+        let tar = |mode| output(Command::new("tar").arg(mode).arg(&archive).arg(&binary));
+        ensure!(tar("-xOf")? == os && tar("-tvf")?.starts_with("-rwxr-xr-x"));
+    }
     Ok(())
 }
 

@@ -56,6 +56,7 @@ pub(crate) fn commands(cluster: &KubeCluster) -> Result<String> {
         (&["test"][..], "3 agents answered"),
         (&["flows", "--all", "default/"], &single),
         (&["trace", &peer, &single, "8080"], &single),
+        (&["trace", "-n", "default", "ds/peer", "deploy/single", "8080"], &single),
     ] {
         let output = kubectl.weft(command)?;
         ensure!(output.contains(expected), "{command:?}: {output}");

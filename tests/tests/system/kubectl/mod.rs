@@ -1,19 +1,25 @@
 //! `kubectl weft` picks the right cluster and pod. A mock `kubectl` logs every call.
 
+mod help;
+mod streams;
+
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
 use anyhow::ensure;
 use weft_testkit::TempDir;
-use weft_tests::{Result, manifest, stub_scripts};
+use weft_tests::{Result, binaries, stub_scripts};
 
 /// The mock `kubectl`. It serves `get` from files with rows in the plugin's output formats, and
-/// echoes other commands.
+/// echoes other commands. If the script `agent` exists, it handles every `exec`.
 const KUBECTL: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 (printf '[%s]' "$@"; echo) >>calls
 while case $1 in -*) true ;; *) false ;; esac; do shift; done
+[ "$1" != exec ] || [ ! -e agent ] || exec sh ./agent "$@"
 case "$*" in
+"config get-contexts -o name") echo arn:prod; echo staging ;;
+"get namespaces "*) echo connection refused >&2; exit 1 ;;
 "get daemonsets --all-namespaces "*) cat daemonsets ;;
 "get daemonsets -n "*) grep "^$4|" daemonsets || : ;;
 "get pods -n "*) sed -n "s/^$4 //p" pods ;;
@@ -54,16 +60,21 @@ impl MockCluster {
         Ok(fs::write(self.0.join(file), rows)?)
     }
 
+    /// Returns a `PATH` that starts with the mock.
+    fn path(&self) -> String {
+        format!("{}:{}", self.0.display(), env::var("PATH").unwrap_or_default())
+    }
+
+    fn command(&self, line: &str) -> Result<Command> {
+        let mut command = Command::new(binaries::kubectl_plugin()?);
+        command.args(line.split_whitespace()).env("PATH", self.path());
+        Ok(command)
+    }
+
     /// Runs the plugin. Returns its exit code, and its stdout followed by its stderr.
     fn weft(&self, arguments: &[&str]) -> Result<(Option<i32>, String)> {
         self.set("calls", "")?;
-        let inherited_path = env::var("PATH").unwrap_or_default();
-        let output = Command::new("sh")
-            .arg(manifest::path("deploy/kubectl-weft"))
-            .args(arguments)
-            .env("PATH", format!("{}:{inherited_path}", self.0.display()))
-            .stdin(Stdio::null())
-            .output()?;
+        let output = self.command("")?.args(arguments).stdin(Stdio::null()).output()?;
         let text = [output.stdout, output.stderr].concat();
         Ok((output.status.code(), String::from_utf8(text)?.trim_end().to_owned()))
     }
@@ -98,9 +109,13 @@ fn it_selects_the_agent_of_the_given_node_or_a_ready_one() -> Result {
         (&["--node", "n3", "status"], "weft-c", "status"),
         (&["status", "--node", "n3", "-n", "net"], "weft-c", "status"),
         (&["-nnet", "ps", "--node=n1", "-o", "json"], "weft-a", "ps -o json"),
-        (&["flows", "--node", "n3", "-n=net"], "weft-b", "flows --node n3"),
+        (&["-n=net", "flows", "--node", "n3"], "weft-b", "flows --node n3"),
+        (&["-n", "net", "flows", "-n", "shop"], "weft-b", "flows -n shop --all"),
+        (&["--node", "n3", "flows", "--port=80"], "weft-c", "flows --port=80"),
+        (&["trace", "ds/a", "b", "80", "-nshop"], "weft-b", "trace ds/a b 80 -nshop"),
+        (&["test", "--", "n1"], "weft-b", "test --dns 10.96.0.10 -- n1"),
         (&["ps", "--", "--node", "n3"], "weft-b", "ps -- --node n3"),
-        (&["status", "--help"], "weft-b", "status --help"),
+        (&["newer-command", "--help"], "weft-b", "newer-command --help"),
     ] {
         cluster.expect_exec(arguments, pod, command)?;
     }

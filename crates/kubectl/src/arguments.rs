@@ -1,0 +1,91 @@
+//! Separates kubectl's flags and the plugin's from the agent's arguments.
+//!
+//! The agent has a `--kubeconfig` of its own. If it got that flag, it would accept it, and the
+//! command would act on the default cluster.
+
+use anyhow::{Result, ensure};
+
+use crate::kubectl::{BOOLEAN_FLAGS, Kubectl, VALUE_FLAGS};
+
+/// The flags of kubectl that select a cluster.
+const CLUSTER_FLAGS: [&str; 5] = ["--context", "--kubeconfig", "--cluster", "-s", "--server"];
+
+/// A command line of the plugin.
+#[derive(Default)]
+pub(crate) struct Invocation {
+    pub(crate) kubectl: Kubectl,
+    /// The flags that select the cluster, quoted for a shell, each with a leading space.
+    pub(crate) cluster_flags: String,
+    /// The node whose agent runs the command.
+    pub(crate) node: Option<String>,
+    /// The namespace where weft is installed.
+    pub(crate) namespace: Option<String>,
+    /// The file of `policy check`, which is on this machine.
+    pub(crate) file: Option<String>,
+    /// The name of the agent's command, or an empty string.
+    pub(crate) command: String,
+    /// The agent's arguments, including the command.
+    pub(crate) arguments: Vec<String>,
+}
+
+impl Invocation {
+    pub(crate) fn parse(words: &[String]) -> Result<Self> {
+        let (mut parsed, mut words) = (Self::default(), words.iter());
+        while let Some(word) = words.next() {
+            let (flag, attached) = split_flag(word);
+            let mut take_value = || {
+                attached.or_else(|| words.next().map(String::as_str)).unwrap_or_default().to_owned()
+            };
+            // An unset variable in `--context "$CONTEXT"` must not select the default cluster.
+            let require = |value: String| {
+                ensure!(!value.is_empty(), "{flag} needs a value");
+                Ok(value)
+            };
+            match (parsed.command.as_str(), flag) {
+                (_, "--") => parsed.arguments.extend([word].into_iter().chain(&mut words).cloned()),
+                // These commands have their own flags with these names.
+                ("flows", "--node") | ("flows" | "trace", "-n" | "--namespace") => {
+                    parsed.arguments.push(word.clone());
+                }
+                ("policy", "-f" | "--filename") => {
+                    ensure!(parsed.file.is_none(), "{flag} can be given only once");
+                    parsed.file = Some(take_value());
+                }
+                (_, "--node") => parsed.node = Some(require(take_value())?),
+                (_, "-n" | "--namespace") => parsed.namespace = Some(require(take_value())?),
+                _ if BOOLEAN_FLAGS.contains(&flag) => parsed.kubectl.flags.push(word.clone()),
+                _ if VALUE_FLAGS.contains(&flag) => {
+                    let value = require(take_value())?;
+                    parsed.kubectl.flags.push(format!("{flag}={value}"));
+                    if CLUSTER_FLAGS.contains(&flag) {
+                        parsed.cluster_flags +=
+                            &format!(" {flag} '{}'", value.replace('\'', r"'\''"));
+                    }
+                }
+                (command, _) => {
+                    if command.is_empty() && !word.starts_with('-') {
+                        parsed.command.clone_from(word);
+                    }
+                    parsed.arguments.push(word.clone());
+                }
+            }
+        }
+        Ok(parsed)
+    }
+
+    /// Returns true if the agent's arguments include this flag.
+    pub(crate) fn has_flag(&self, flag: &str) -> bool {
+        self.arguments.iter().any(|word| split_flag(word).0 == flag)
+    }
+}
+
+/// Splits `--flag=value`, `-f=value` and `-fvalue`. Any other word has no value.
+pub(crate) fn split_flag(word: &str) -> (&str, Option<&str>) {
+    match word.split_at_checked(2) {
+        Some(("--", _)) => word.split_once('=').map_or((word, None), |(flag, it)| (flag, Some(it))),
+        Some((flag, rest)) if flag.starts_with('-') && !rest.is_empty() => {
+            (flag, Some(rest.strip_prefix('=').unwrap_or(rest)))
+        }
+        _ => (word, None),
+    }
+}
