@@ -18,6 +18,7 @@
 #   make bench-compare FROM=v0.1.0   CNI ADD and pod-to-pod traffic, compared with that version
 #   make bench-ui                 overhead of the web UI and of listing flows
 #   make bench-load-balancer      the load balancer with 1,000 addresses, compared with one
+#   make bench-multicast          multicast, compared with a bridge that floods over VXLAN
 #   make bench-policy             overhead of 10,000 network policies over 10,000 pods
 #   make bench-services [ARGS=scaling]   the service proxy, compared with kube-proxy and at scale
 #   make bench-scale [ARGS="mesh --nodes 10,100"]   scale to 5,000 nodes; results in docs/scale/
@@ -79,7 +80,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: pictures bench-compare bench-ui bench-load-balancer release-check test-kernels test-quick build-tests bpf bpf-check
+.PHONY: pictures bench-compare bench-ui bench-load-balancer bench-multicast release-check test-kernels test-quick build-tests bpf bpf-check
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -131,7 +132,7 @@ test-quick:
 	@skip=$$(bash tests/unsupported) && \
 	    bash tests/run.sh 'cargo test $(QUICK) --test system' $(ARGS) $$skip
 
-test-encryption: IN_VM := encryption:: nat::with_encryption addresses_move_with_encryption
+test-encryption: IN_VM := encryption:: nat::with_encryption addresses_move_with_encryption groups_work_with_encryption
 test-cards: IN_VM := fast_path::cards
 test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
@@ -139,7 +140,7 @@ test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
 # emulation.
 test-kernels: IN_VM := _program:: debug_info:: loading:: \
     dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
-    flow_history::check_and_audit \
+    flow_history::check_and_audit multicast::isolation::policy multicast::delivery::every_size \
     policy::truth_table_of_both_families takeover_undo::an_undo_restores \
     fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
     fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
@@ -203,7 +204,8 @@ upgrade-fixture:
 pictures: TESTS := ui::pictures
 bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty flow_history::costs ui::workloads::five_hundred
 bench-load-balancer: TESTS := load_balancer::scale
-pictures bench-ui bench-load-balancer:
+bench-multicast: TESTS := multicast::benchmark
+pictures bench-ui bench-load-balancer bench-multicast:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
 	$(CARGO_TEST) --test system -- $(TESTS) --include-ignored --nocapture --test-threads 1

@@ -20,7 +20,7 @@ SECTIONS {
         *(.text.*weft_takeover*)
         *(.text.*weft_diagnose*)
         /* Off by default */
-        *(.text.*weft_services*)
+        *(.text.*weft_services* .text.*weft_multicast*)
         *(.text.*weft_dns* .text.*hickory_proto* .text.*etherparse* .text.*4idna*)
         *(.text.*weft_workloads* .text.*weft_map* .text.*5dagre*)
         *(.text.*weft_balancer* .text.*weft_bgp* .text.*weft_layer2*)
@@ -30,6 +30,7 @@ SECTIONS {
         *libweft_balancer*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_services*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_workloads*.rlib:*(.text.*serde* .text.*4sort*)
+        *libweft_multicast*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_map*.rlib:*(.text.*serde* .text.*4sort*)
         *libdagre*.rlib:*(.text.*4sort* .text.*hashbrown* .text.*5btree*)
         *libweft_lab*.rlib:*(.text.*serde* .text.*4sort*)

@@ -297,7 +297,7 @@ spec:
               # sysctls under /proc/sys/net, and read iptables-legacy's FORWARD chain.
               # DAC_OVERRIDE: tarballs and installers often leave /opt/cni/bin owned by another
               # user, and without this capability root cannot write there.
-              # NET_RAW: the load balancer sends ARP and NDP. Nothing else needs it.
+              # NET_RAW: the load balancer sends ARP and NDP, and MULTICAST sends IGMP and MLD.
               # No SYS_ADMIN: the agent enters no other namespace (the plugin does, as a host
               # process), and mounts nothing.
               # No BPF: old runtimes refuse to start a container that requests it. The plugin loads

@@ -71,6 +71,9 @@ if [ "$purpose" = test ]; then
     # The routers of the BGP tests.
     need bird2 bird birdc
     need frr vtysh
+    # The applications of the multicast tests.
+    need avahi-daemon avahi-daemon
+    need cyclonedds-tools ddsperf
     need podman podman
     # For .ci/run.
     need make make
@@ -127,12 +130,13 @@ if ! { apt_get update && apt_get install -y --no-install-recommends "${missing[@
     echo "setup: could not install ${missing[*]}" >&2
     exit 1
 fi
-# Debian starts a routing daemon when it installs one, but the tests run their own instances.
+# Debian starts a daemon when it installs one, but the tests run their own instances.
 if [ -d /run/systemd/system ]; then
     for package in "${missing[@]}"; do
         case $package in
         bird2) "${root[@]}" systemctl disable --now bird ;;
         frr) "${root[@]}" systemctl disable --now frr ;;
+        avahi-daemon) "${root[@]}" systemctl disable --now avahi-daemon.{socket,service} ;;
         esac
     done
 fi

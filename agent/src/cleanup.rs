@@ -108,6 +108,9 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
     if weft_diagnose::flows::history::remove(config)? {
         report.removed.push("nftables tables of the flow history".to_owned());
     }
+    if weft_multicast::remove(config)? {
+        report.removed.push("nftables tables for multicast".to_owned());
+    }
     if weft_balancer::remove(config)? {
         report.removed.push("nftables tables of the load balancer".to_owned());
     }

@@ -197,6 +197,7 @@ impl StatusBackend for StartingBackend {
             encryption: None,
             services: None,
             load_balancer: None,
+            multicast: None,
             kubernetes: self.kube.as_ref().map(|kube| kube.status(None)),
             policy: None,
             conditions,

@@ -24,6 +24,7 @@ use weft_ipam::ledger::Ledger;
 use weft_kube::Kube;
 use weft_mesh::net::PeerNet;
 use weft_mesh::{MeshHandle, PeerRejection};
+use weft_multicast::Multicast;
 use weft_overlay::addresses::OverlayAddresses;
 use weft_overlay::cluster_status::cluster_status;
 use weft_overlay::monitor::OverlayMonitor;
@@ -64,6 +65,7 @@ pub(crate) struct StatusReporter {
     pub(crate) policy: Arc<NetworkPolicy>,
     pub(crate) services: Option<Arc<ServiceProxy>>,
     pub(crate) balancer: Option<Arc<Balancer>>,
+    pub(crate) multicast: Option<Multicast>,
     pub(crate) readiness: ReadinessSources,
     /// When consensus stopped committing entries, if it is stalled.
     pub(crate) stalled_since: Mutex<Option<Instant>>,
@@ -122,6 +124,7 @@ impl StatusReporter {
             policy: self.policy.policy_status(),
             services: self.services.as_deref().and_then(ServiceProxy::status),
             load_balancer: self.balancer.as_deref().map(Balancer::status),
+            multicast: self.multicast.as_ref().map(Multicast::status),
             kubernetes: self.kubernetes.as_deref().map(KubeContext::status),
         }
     }
@@ -146,6 +149,7 @@ impl StatusReporter {
         all.extend(self.policy.feed_conditions());
         all.extend(self.services.iter().flat_map(|proxy| proxy.conditions()));
         all.extend(self.balancer.iter().flat_map(|balancer| balancer.conditions()));
+        all.extend(self.multicast.iter().flat_map(Multicast::conditions));
         let ledger = self.consensus.ledger();
         all.extend(self.monitor.unknown_address_condition(&ledger, self.kubernetes.is_some()));
         all.extend(weft_health::settings::unknown_variables(&self.config));

@@ -27,6 +27,7 @@ use weft_health::{Conditions, disk_space, slow_disk};
 use weft_host::pending_tasks::PendingTasks;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
+use weft_multicast::{Multicast, MulticastInputs};
 use weft_overlay::query::MeshAgent;
 use weft_overlay::underlay::{AddressTracker, RegainedAddress};
 use weft_overlay::wireguard::Encryption;
@@ -140,6 +141,15 @@ pub(crate) async fn wire(
     };
     let pods = Pods::new(inputs, &mut tasks);
 
+    let inputs = MulticastInputs {
+        config: config.clone(),
+        events: kubernetes.as_ref().map(|context| context.events.clone()),
+        mesh: mesh.clone(),
+        consensus: consensus.clone(),
+        ipam: ipam.clone(),
+    };
+    let multicast = Multicast::start(inputs, &mut tasks)?;
+
     let publisher = pods.publisher.clone();
     let inputs = OverlayInputs {
         config: config.clone(),
@@ -160,7 +170,13 @@ pub(crate) async fn wire(
             Box::new(move |used, present| context.regained_address(used, present))
         }),
         is_migrating: previous_cni.is_some(),
-        publish_routes: Box::new(move |routes| publisher.set_routes(routes)),
+        publish_routes: Box::new({
+            let multicast = multicast.clone();
+            move |routes| {
+                multicast.iter().for_each(|it| it.set_routes(&routes));
+                publisher.set_routes(routes);
+            }
+        }),
     };
     let overlay = Overlay::new(inputs, &mut tasks);
 
@@ -205,6 +221,7 @@ pub(crate) async fn wire(
         policy: pods.policy.clone(),
         services: services.clone(),
         balancer: balancer.clone(),
+        multicast: multicast.clone(),
         readiness,
         stalled_since: Mutex::default(),
     });
@@ -294,6 +311,7 @@ pub(crate) async fn wire(
             let balancer = balancer.clone();
             move |veth, to| balancer.as_ref().map_or(Ok(None), |it| it.egress_ip(veth, to))
         }),
+        multicast: multicast.clone(),
         sessions: Sessions::default(),
     });
     weft_diagnose::serve(&diagnostics);
@@ -307,6 +325,7 @@ pub(crate) async fn wire(
         status: status.clone(),
         policy,
         probes: overlay.probes,
+        multicast,
         conditions: conditions.clone(),
     }));
     tasks.add(web_ui.clone().run());

@@ -11,6 +11,7 @@ use crate::attachment::AttachmentKey;
 pub mod cluster;
 pub mod flows;
 pub mod load_balancer;
+pub mod multicast;
 pub mod network;
 pub mod policy;
 pub mod reason;
@@ -275,6 +276,9 @@ pub struct Status {
     /// LoadBalancer IPs and egress IPs. Absent if the load balancer is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load_balancer: Option<load_balancer::LoadBalancerStatus>,
+    /// Multicast groups. Absent if multicast is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub multicast: Option<multicast::MulticastStatus>,
     /// Connection to the Kubernetes API server. Absent if there is no API server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesStatus>,

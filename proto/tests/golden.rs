@@ -12,6 +12,7 @@ use proptest::prelude::*;
 use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Message};
 use weft_proto::id::{BootstrapId, ClusterId, NodeId, RaftId, RequestId};
 use weft_proto::ledger::{Block, Command, Op, Outcome, Rejection};
+use weft_proto::wire::multicast::*;
 use weft_proto::wire::v1::*;
 use weft_proto::wire::{KINDS, limit_of};
 
@@ -214,6 +215,16 @@ fn all() -> Vec<(String, String)> {
     golden.add("view_ask", &ViewQuery { json: b"{}".to_vec() });
     golden.add("view_reply", &ViewReply { json: b"{}".to_vec() });
     let (from, to) = (NodeId([1; 16]), NodeId([2; 16]));
+    let namespace = MulticastNamespace {
+        pods: [[10, 32, 0, 2].into()].into(),
+        groups: [[239, 0, 0, 1].into()].into(),
+    };
+    let announcement = Some(MulticastAnnouncement {
+        overlay: vec![[10, 32, 0, 1].into()],
+        namespaces: [("a".to_owned(), namespace)].into(),
+        detours: [(from, to)].into(),
+    });
+    golden.add("multicast", &MulticastUpdate { session: 1, sequence: 2, announcement });
     golden.add("relayed", &Relayed { from, to, packet: vec![1, 2, 3] });
     golden.add("dial_back", &DialBack);
     golden.add("dial_back_reply", &DialBackReply { reached: true });

@@ -94,6 +94,7 @@ fn format_status(
             Some(StatusSection::Targets) => json!(status.mesh.targets),
             Some(StatusSection::Policy) => json!(status.policy),
             Some(StatusSection::LoadBalancer) => json!(status.load_balancer),
+            Some(StatusSection::Multicast) => json!(status.multicast),
         };
         return format!("{value:#}");
     }
@@ -104,6 +105,7 @@ fn format_status(
         Some(StatusSection::Ipam) => weave::ipam(status),
         Some(StatusSection::Targets) => weave::targets(status),
         Some(StatusSection::Policy) => policy::render(status.policy.as_ref()),
+        Some(StatusSection::Multicast) => weft_status::multicast::render(status.multicast.as_ref()),
         Some(StatusSection::LoadBalancer) => {
             weft_status::load_balancer::render(status.load_balancer.as_ref())
         }

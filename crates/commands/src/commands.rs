@@ -29,6 +29,8 @@ pub enum StatusSection {
     Policy,
     /// LoadBalancer IPs and egress IPs with their owners, the pools, and BGP sessions
     LoadBalancer,
+    /// Multicast groups and their members
+    Multicast,
 }
 
 #[derive(Debug, Subcommand)]

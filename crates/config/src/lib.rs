@@ -8,6 +8,7 @@ pub mod keys;
 mod load_balancer;
 mod log;
 mod misspelled;
+mod multicast;
 mod reader;
 mod services;
 mod shown;
@@ -35,6 +36,7 @@ pub use keys::{
 };
 pub use load_balancer::{AddressRange, LoadBalancerConfig};
 pub use misspelled::Misspelled;
+pub use multicast::MulticastDomains;
 pub use services::{NodePortAddresses, ServiceProxyMode};
 pub use uplink::UplinkSelector;
 pub use value::{ApiCallers, IpallocInit, LogFormat, is_target, parse_duration, parse_range};
@@ -154,6 +156,8 @@ pub struct Config {
     pub masquerade: bool,
     /// Destinations that see the pod's own address even though `masquerade` is on.
     pub no_masquerade_cidrs: Vec<IpNet>,
+    /// `MULTICAST`.
+    pub multicast: MulticastDomains,
     /// Whether masquerading preserves a pod's source port if that port is free.
     pub masquerade_keeps_ports: bool,
     /// Whether weft serves Kubernetes Services in place of kube-proxy.
@@ -488,6 +492,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         fast_path: fast_path != FastPathMode::Off,
         first_packet: fast_path == FastPathMode::FirstPacket,
         masquerade: r.keyword("MASQUERADE", [("on", true), ("off", false)]),
+        multicast: r.get("MULTICAST", MulticastDomains::Off, MulticastDomains::parse),
         no_masquerade_cidrs: r.get("NO_MASQUERADE_CIDRS", Vec::new(), value::destination_cidrs),
         masquerade_keeps_ports: r.keyword("MASQUERADE_PORTS", [("random", false), ("keep", true)]),
         service_proxy: r.keyword(

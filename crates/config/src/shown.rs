@@ -75,6 +75,12 @@ impl Shown for IpallocInit {
     }
 }
 
+impl Shown for crate::multicast::MulticastDomains {
+    fn shown(&self, _: &str) -> String {
+        self.to_string()
+    }
+}
+
 impl Shown for Duration {
     fn shown(&self, _: &str) -> String {
         let seconds = self.as_secs();

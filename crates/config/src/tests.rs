@@ -69,6 +69,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ("FLOW_HISTORY", &["1h"]),
     ("POLICY_DNS_SERVERS", &["dns.example.com"]),
     ("POLICY_DNS_MIN_TTL", &["60", "8d"]),
+    ("MULTICAST", &["on", "*", "all,shop", "a,a+b", "a+", "a b"]),
     ("POLICY_AUDIT", &["*", "Shop", "shop/web"]),
     ("FLOW_METRICS", &["x", "-1", "1001"]),
     ("FORWARD_ACCEPT", &["maybe", "2"]),

@@ -186,6 +186,9 @@ pub const VARS: &[Var] = &[
     Var::new("MASQUERADE", "on", "on or off").words(&["on", "off"])
         .example("off")
         .help("SNAT traffic that leaves the pod CIDR to the node's address; off: your network must route the pod CIDR"),
+    Var::new("MULTICAST", "off", "off, all, or namespaces separated by commas; a+b share their groups")
+        .example("robots,cameras+video")
+        .help("the namespaces whose pods may use multicast"),
     Var::new("NO_MASQUERADE_CIDRS", "", "CIDRs of either family, separated by spaces or commas")
         .example("192.168.0.0/16,fd00:1::/48")
         .help("destinations that see the pod's own address instead of the node's"),

@@ -84,6 +84,8 @@ pub struct Diagnostics {
     pub policy: Arc<NetworkPolicy>,
     /// Predicts the egress IP of a connection.
     pub egress_ip: trace::EgressIpLookup,
+    /// `None` if multicast is off.
+    pub multicast: Option<weft_multicast::Multicast>,
     /// The commands in progress.
     pub sessions: Sessions,
 }

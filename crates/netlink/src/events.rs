@@ -8,13 +8,10 @@ use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::libc::MSG_DONTWAIT;
 
 use crate::codec::messages;
-use crate::socket::raise_receive_buffer;
+use crate::socket::{UNREPORTED_PORTS, raise_receive_buffer};
 use crate::socket_filter;
 use crate::uapi::*;
 
-/// The netlink port ID for nftables changes that [`Source::Nftables`] does not report, so that they
-/// leave the fast path's flows valid. The kernel never assigns it: it is above all process IDs.
-pub const UNREPORTED_PORT: u32 = 0x6784_0000;
 const RECEIVE_BUFFER_BYTES: u32 = 1 << 20;
 const ROUTE_GROUPS: [u32; 11] = [
     RTNLGRP_LINK,
@@ -56,7 +53,7 @@ impl Events {
             }),
             Source::Nftables => Self::subscribe(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES], |socket| {
                 socket.set_rx_buf_sz(RECEIVE_BUFFER_BYTES)?;
-                let _ = socket_filter::ignore_port(socket.as_fd(), UNREPORTED_PORT);
+                let _ = socket_filter::ignore_ports(socket.as_fd(), UNREPORTED_PORTS);
                 // There is a notification for each of thousands of set elements, including weft's.
                 raise_receive_buffer(socket, 16 << 20);
                 Ok(())

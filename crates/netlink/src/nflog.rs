@@ -24,6 +24,15 @@ pub struct NflogReader {
 impl NflogReader {
     /// Binds to a group in the calling thread's network namespace. The rules limit the packet length.
     pub fn open(group: u16) -> Result<Self, NetlinkError> {
+        Self::open_with_batch(group, 32)
+    }
+
+    /// Like [`Self::open`], but each packet arrives at once instead of within 0.1 s.
+    pub fn open_unbatched(group: u16) -> Result<Self, NetlinkError> {
+        Self::open_with_batch(group, 1)
+    }
+
+    fn open_with_batch(group: u16, batch_len: u32) -> Result<Self, NetlinkError> {
         // Configure the group with acknowledged requests, then keep the same socket for reading.
         let mut requests = NetlinkSocket::open(NETLINK_NETFILTER)?;
         let mut batch = Writer::default();
@@ -41,9 +50,9 @@ impl NflogReader {
         };
         config(1, &[NFULNL_CFG_CMD_BIND]);
         config(2, &[0, 0, 0, 0, NFULNL_COPY_PACKET, 0]);
-        // Flush after 0.1 s, or when 32 packets are queued.
+        // Flush after 0.1 s, or when the batch is full.
         config(4, &10_u32.to_be_bytes());
-        config(5, &32_u32.to_be_bytes());
+        config(5, &batch_len.to_be_bytes());
         if let Some(error) = requests.send(&batch)?.into_iter().next() {
             return Err(error);
         }

@@ -27,15 +27,7 @@ impl PacketSocket {
         // A user namespace does not allow this. The default size only makes bursts lossy.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES);
         let _ = setsockopt(&fd, sockopt::SndBufForce, &BUFFER_BYTES);
-        let address = sockaddr_ll {
-            sll_family: libc::AF_PACKET as u16,
-            sll_protocol: ethertype.to_be(),
-            sll_ifindex: link.cast_signed(),
-            sll_hatype: 0,
-            sll_pkttype: 0,
-            sll_halen: 0,
-            sll_addr: [0; 8],
-        };
+        let address = link_address(link, ethertype);
         let len = size_of_val(&address) as u32;
         // SAFETY: `address` is initialized, has the length `len`, and outlives the call.
         Errno::result(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), len) })?;
@@ -50,6 +42,47 @@ impl PacketSocket {
     /// Returns the next queued frame, if there is one.
     pub fn receive<'a>(&self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
         recv(self.0.as_raw_fd(), buffer, MsgFlags::empty()).ok().map(|len| &buffer[..len])
+    }
+}
+
+/// A socket that sends frames on any interface, and receives none.
+#[derive(Debug)]
+pub struct PacketSender(OwnedFd);
+
+impl PacketSender {
+    /// Opens the socket in the calling thread's network namespace.
+    pub fn open() -> io::Result<Self> {
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        Ok(Self(socket(AddressFamily::Packet, SockType::Raw, flags, None)?))
+    }
+
+    /// Sends a frame, including its Ethernet header.
+    pub fn send(&self, link: u32, frame: &[u8]) -> io::Result<()> {
+        let (address, len) = (link_address(link, 0), size_of::<sockaddr_ll>() as u32);
+        // SAFETY: `frame` and `address` are initialized, have the given lengths, and outlive the call.
+        let sent = unsafe {
+            libc::sendto(
+                self.0.as_raw_fd(),
+                frame.as_ptr().cast(),
+                frame.len(),
+                0,
+                (&raw const address).cast(),
+                len,
+            )
+        };
+        Ok(Errno::result(sent).map(drop)?)
+    }
+}
+
+fn link_address(link: u32, ethertype: u16) -> sockaddr_ll {
+    sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: ethertype.to_be(),
+        sll_ifindex: link.cast_signed(),
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
     }
 }
 

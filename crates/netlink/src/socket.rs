@@ -1,5 +1,7 @@
 //! A blocking netlink socket for batched requests with acknowledgments, and for dumps.
 
+use std::ops::Range;
+
 use std::slice;
 
 use netlink_sys::{Socket, SocketAddr};
@@ -71,19 +73,29 @@ pub struct NetlinkSocket {
     accept_interrupted: bool,
 }
 
+/// The port IDs for [`NetlinkSocket::open_unreported`]. They are above all process IDs, so the kernel
+/// never assigns them.
+pub(crate) const UNREPORTED_PORTS: Range<u32> = 0x6784_0000..0x6784_0004;
+
 impl NetlinkSocket {
     /// Opens a socket in the network namespace of the calling thread.
     pub fn open(protocol: isize) -> std::io::Result<Self> {
-        Self::open_with_port(protocol, None)
+        Self::open_with_port(protocol, 0..0)
     }
 
-    /// Like [`Self::open`], with the `preferred` port ID unless another socket has it.
-    pub fn open_with_port(protocol: isize, preferred: Option<u32>) -> std::io::Result<Self> {
+    /// Opens a socket whose nftables changes the agent's other threads are not notified of, so that they
+    /// leave the fast path's flows valid. Use it only for changes that deny no unicast packet at once.
+    pub fn open_unreported() -> std::io::Result<Self> {
+        Self::open_with_port(netlink_sys::protocols::NETLINK_NETFILTER, UNREPORTED_PORTS)
+    }
+
+    fn open_with_port(protocol: isize, mut preferred: Range<u32>) -> std::io::Result<Self> {
         let mut opened = Self::open_unbound(protocol)?;
-        opened.port = match preferred {
-            Some(port) if opened.socket.bind(&SocketAddr::new(port, 0)).is_ok() => port,
-            _ => opened.socket.bind_auto()?.port_number(),
-        };
+        opened.port =
+            match preferred.find(|it| opened.socket.bind(&SocketAddr::new(*it, 0)).is_ok()) {
+                Some(port) => port,
+                None => opened.socket.bind_auto()?.port_number(),
+            };
         opened.socket.set_rx_buf_sz(4_u32 << 20)?;
         raise_send_buffer(&opened.socket);
         Ok(opened)

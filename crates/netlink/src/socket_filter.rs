@@ -7,6 +7,7 @@
 #![allow(unsafe_code, reason = "there is no safe API for SO_ATTACH_FILTER")]
 
 use std::io::{Error, Result};
+use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use crate::uapi::*;
@@ -51,16 +52,18 @@ pub(crate) fn ignore_dynamic_neighbors(socket: BorrowedFd<'_>) -> Result<()> {
     attach_filter(socket, &mut neighbor_filter())
 }
 
-/// Stops the socket from receiving notifications about the changes that were made through `port`.
-pub(crate) fn ignore_port(socket: BorrowedFd<'_>, port: u32) -> Result<()> {
+/// Stops the socket from receiving notifications about the changes that were made through `ports`.
+pub(crate) fn ignore_ports(socket: BorrowedFd<'_>, ports: Range<u32>) -> Result<()> {
     // The offset of `nlmsg_pid`. All messages in a datagram belong to one transaction.
     const PORT_OFFSET: u32 = 12;
-    let mut filter = [
-        insn(BPF_LD | BPF_W | BPF_ABS, PORT_OFFSET, [0, 0]),
-        insn(BPF_JMP | BPF_JEQ | BPF_K, port.to_be(), [1, 0]),
-        insn(BPF_RET | BPF_K, u32::MAX, [0, 0]),
-        insn(BPF_RET | BPF_K, 0, [0, 0]),
-    ];
+    let mut filter = vec![insn(BPF_LD | BPF_W | BPF_ABS, PORT_OFFSET, [0, 0])];
+    for port in ports {
+        filter.extend([
+            insn(BPF_JMP | BPF_JEQ | BPF_K, port.to_be(), [0, 1]),
+            insn(BPF_RET | BPF_K, 0, [0, 0]),
+        ]);
+    }
+    filter.push(insn(BPF_RET | BPF_K, u32::MAX, [0, 0]));
     attach_filter(socket, &mut filter)
 }
 

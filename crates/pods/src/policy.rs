@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weft_cluster::leases::journal::JournalContents;
 use weft_cluster::leases::{BackendError, now_ms};
-use weft_config::Config;
+use weft_config::{Config, MulticastDomains};
 use weft_host::machine;
 use weft_ipam::ledger::Ledger;
 use weft_netlink::bypass::Bypass;
@@ -52,8 +52,12 @@ pub fn start(
         min_ttl: config.policy_dns_min_ttl,
         observes_all_pods: config.flow_history,
     };
-    let engine_config =
-        PolicyConfig { settings, drop_established: config.policy_established_drop, dns };
+    let engine_config = PolicyConfig {
+        settings,
+        drop_established: config.policy_established_drop,
+        dns,
+        has_multicast: config.multicast != MulticastDomains::Off,
+    };
     let engine = EngineHandle::start(engine_config, flows)?;
     if !config.policy_audit.is_empty() {
         engine.submit(vec![Change::AuditedNamespaces(config.policy_audit.clone())]);

@@ -7,6 +7,7 @@ pub mod flows;
 pub mod load_balancer;
 pub mod metrics;
 mod metrics_writer;
+pub mod multicast;
 pub mod policy;
 pub mod report;
 pub mod request_stats;

@@ -97,6 +97,9 @@ pub fn render(status: &Status, api: &StatsSnapshot, process: Option<&Process>) -
     if let Some(services) = &status.services {
         super::services::write_metrics(&mut out, services);
     }
+    if let Some(multicast) = &status.multicast {
+        super::multicast::write_metrics(&mut out, multicast);
+    }
     if let Some(balancer) = &status.load_balancer {
         super::load_balancer::write_metrics(&mut out, balancer, &status.node.name);
     }

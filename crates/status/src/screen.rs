@@ -70,6 +70,9 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
     if let Some(services) = &status.services {
         section("services", &super::services::summary_line(services));
     }
+    if let Some(multicast) = &status.multicast {
+        section("multicast", &super::multicast::summary_line(multicast));
+    }
     if let Some(balancer) = &status.load_balancer {
         section("balancer", &super::load_balancer::summary_line(balancer, &node.name));
     }

@@ -80,6 +80,14 @@ pub(crate) fn find_unconfigured_network(config: &Config) -> Result<Option<(&'sta
 pub(crate) fn examine(config: &Config, dir: &Path, network: &Network, plan: &mut Plan) {
     let conf = cni::read_json(&dir.join(&network.file));
     plan.notes.extend(chained::notes(&conf));
+    if network.plugin == WEAVE_PLUGIN {
+        let setting = if config.multicast == weft_config::MulticastDomains::All {
+            ""
+        } else {
+            "set MULTICAST=all, and "
+        };
+        plan.notes.push(format!("if pods use multicast, {setting}allow it in their network policies; it does not flow between migrated nodes and the others"));
+    }
     plan.obstacles.extend(cni::conf_dirs(config).flat_map(|dir| leftovers(dir, network)));
     if let Some((path, multus)) = multus_file(dir) {
         examine_multus(&path, &multus, (network, &conf), plan);

@@ -100,6 +100,7 @@ pub fn status() -> Status {
         encryption: None,
         policy: Some(policy()),
         load_balancer: None,
+        multicast: None,
         services: None,
         kubernetes: Some(KubernetesStatus {
             server: "https://10.96.0.1".into(),

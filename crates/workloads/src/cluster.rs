@@ -20,6 +20,8 @@ const MAX_RECORDS: usize = 65_536;
 /// The flows of the whole cluster.
 #[derive(Debug, Default)]
 pub struct ClusterHistory {
+    /// Whether pods may use multicast, which is not recorded.
+    pub has_multicast: bool,
     pub(crate) now_ms: u64,
     pub(crate) pod_cidrs: Vec<IpNet>,
     /// The nodes' addresses outside the pod CIDRs.
@@ -152,6 +154,7 @@ impl ClusterHistory {
         warnings.extend(
             self.losses.iter().filter(|(age, _)| *age <= period_ms).map(|(_, it)| it.clone()),
         );
+        warnings.extend(self.has_multicast.then(|| "multicast is not recorded; policies in the namespaces of MULTICAST need rules for it".to_owned()));
         Coverage { observed_s: self.observed_ms.unwrap_or(0) / 1000, complete, warnings }
     }
 

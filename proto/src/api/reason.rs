@@ -73,6 +73,8 @@ macro_rules! reasons {
 reasons! {
     // In the order in which they must be fixed.
     Cause {
+        MulticastFailed,
+        MulticastLimit,
         NoUnderlay [KeepsOut],
         RunDirRemoved,
         StateDirUnwritable,

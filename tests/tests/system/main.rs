@@ -47,6 +47,7 @@ mod manifest;
 mod missing_agents;
 mod monitoring;
 mod moved_machines;
+mod multicast;
 mod mutants;
 mod nat;
 mod node_environment;

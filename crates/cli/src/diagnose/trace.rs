@@ -27,6 +27,8 @@ const HOP_TIMEOUT: Duration = Duration::from_secs(5);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of a service's endpoints that are traced.
 const MAX_ENDPOINTS: usize = 32;
+/// Maximum number of nodes that are traced for a multicast group, besides the sender's.
+const MAX_MEMBER_NODES: usize = 16;
 const SNAT_CAVEAT: &str = "SNAT may replace the client's address on the way, so the rest cannot be \
                            predicted. Trace to an endpoint, or connect and run `agent flows --all`";
 /// Maximum number of nodes that a traced packet visits: the sender, one relay and the receiver.
@@ -45,6 +47,8 @@ struct Route {
     watched: bool,
     /// Why the stages do not prove that the connection passes.
     unknown: Option<String>,
+    /// The nodes to which the last stage copies a multicast datagram.
+    copies_to: Vec<String>,
 }
 
 impl Route {
@@ -94,10 +98,15 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
 
     let destination = match to.pod {
         Some(_) => Destination::Direct,
+        None if flow.to.is_multicast() => Destination::Direct,
         None => resolve(client, &node, (flow.to, port).into(), &protocol)?,
     };
     let mut tracer = Tracer { client, node, flow, paths: BTreeMap::new() };
     let route = match args.watch {
+        Some(_) if flow.to.is_multicast() => {
+            bail!("--watch cannot follow multicast; use `agent flows`")
+        }
+        None if flow.to.is_multicast() => tracer.trace_to_group()?,
         Some(seconds) => tracer.observe(&destination, seconds)?,
         None => tracer.predict(&destination)?,
     };
@@ -243,6 +252,22 @@ impl Tracer<'_> {
         Ok(route)
     }
 
+    /// Traces a multicast datagram to each node with members.
+    fn trace_to_group(&self) -> anyhow::Result<Route> {
+        let mut route = trace_hops(self.client, self.node.clone(), self.flow)?;
+        for node in route.copies_to.iter().take(MAX_MEMBER_NODES) {
+            route.stages.push((
+                format!("{} ↔ {node}", self.node),
+                measure_path(self.client, &self.node, node)?,
+            ));
+            route.stages.extend(trace_hops(self.client, node.clone(), self.flow)?.stages);
+        }
+        let total = route.copies_to.len();
+        route.unknown = (total > MAX_MEMBER_NODES)
+            .then(|| format!("only {MAX_MEMBER_NODES} of {total} nodes with members were traced"));
+        Ok(route)
+    }
+
     fn trace_to(&mut self, to: SocketAddr) -> anyhow::Result<Route> {
         let flow = Flow { to: to.ip(), port: to.port(), ..self.flow };
         let mut route = trace_hops(self.client, self.node.clone(), flow)?;
@@ -294,7 +319,14 @@ fn trace_hops(client: &Client, mut node: String, flow: Flow) -> anyhow::Result<R
         stages.push((node, hop.steps));
         match next.filter(|_| stages.len() < MAX_HOPS) {
             Some(next) => node = next,
-            None => return Ok(Route { stages, leaves: hop.leaves_overlay, ..Route::default() }),
+            None => {
+                return Ok(Route {
+                    stages,
+                    leaves: hop.leaves_overlay,
+                    copies_to: hop.copies_to,
+                    ..Route::default()
+                });
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Lists the flows of this node, and rate limits the conntrack dumps.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,9 +13,11 @@ use weft_host::machine;
 use weft_host::text::pluralize;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
+use weft_multicast::Multicast;
 use weft_netlink::thread;
 use weft_policy::engine::EngineHandle;
 use weft_proto::api::flows::{Flow, Flows, MAX_FLOWS};
+use weft_status::multicast::describe_members;
 
 use super::conntrack;
 use super::filter::matches_end;
@@ -36,6 +39,8 @@ const SNAPSHOT_RETENTION_PERIOD: Duration = Duration::from_secs(90);
 /// Timeout for fetching the flows that network policy has recently denied. The policy thread may be
 /// busy applying a large change.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of multicast flows whose members are listed in the notes.
+const MAX_GROUP_NOTES: usize = 16;
 
 /// Lists the flows of this node.
 pub(crate) struct LocalFlows {
@@ -44,6 +49,7 @@ pub(crate) struct LocalFlows {
     pub(crate) ipam: Arc<IpamService>,
     pub(crate) dataplane: DataplaneHandle,
     pub(crate) policy: Option<EngineHandle>,
+    pub(crate) multicast: Option<Multicast>,
     pub(crate) reader: Reader,
 }
 
@@ -89,6 +95,18 @@ impl LocalFlows {
                 }
                 Err(why) => notes.push(why),
             }
+        }
+        if let Some(multicast) = self.multicast.as_ref().filter(|_| !selection.refused) {
+            let mut sent = multicast.flows();
+            sent.retain(|flow| is_selected([flow.from.address, flow.to.address, None]));
+            sent.retain(|flow| has_port(flow.to.port));
+            let groups = sent
+                .iter()
+                .filter_map(|it| multicast.find_members(it.from.address?, it.to.address?).ok());
+            notes.extend(BTreeSet::from_iter(
+                groups.take(MAX_GROUP_NOTES).map(|it| describe_members(&it)),
+            ));
+            flows.extend(sent);
         }
         let truncated = truncate(&mut flows, limit);
         fill_pod_names(&mut flows, &pods);

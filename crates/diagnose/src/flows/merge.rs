@@ -32,7 +32,11 @@ pub(crate) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
         let is_sum = flow.from.address.is_none() || flow.to.address.is_none();
         // A flow that the server's node denies appears as unanswered on the client's node.
         let counts = node.as_ref() == Some(&flow.node) && (flow.answered || !denied);
-        flow.refused.is_some() || is_sum || counts
+        // Other members of a multicast group may receive what one of them denies.
+        flow.refused.is_some()
+            || is_sum
+            || flow.to.address.is_some_and(|it| it.is_multicast())
+            || counts
     });
     let mut sorted = BTreeMap::new();
     for (index, flow) in flows.into_iter().enumerate() {

@@ -1,6 +1,7 @@
 //! `agent trace`, on each node along the path: predicts what the node's kernel and network policies
 //! would do with a packet.
 
+mod multicast;
 pub(crate) mod watch;
 
 use std::net::{IpAddr, SocketAddr};
@@ -40,7 +41,7 @@ pub struct Flow {
 /// One processing step of the packet, or one measurement.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Step {
-    /// `device`, `policy`, `route`, `path`, `port`, `service`, `egress` or `seen`.
+    /// `device`, `policy`, `route`, `path`, `port`, `service`, `egress`, `group` or `seen`.
     pub step: String,
     /// False if the step blocks the packet.
     pub passes: bool,
@@ -77,6 +78,9 @@ pub struct Hop {
     /// True if the destination is outside the pod CIDR and is not an address of this node.
     #[serde(rename = "leaves")]
     pub leaves_overlay: bool,
+    /// The nodes that get copies of a multicast datagram.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies_to: Vec<String>,
 }
 
 /// The links and routes that the kernel has for a flow.
@@ -200,6 +204,9 @@ async fn port_step(diagnostics: &Diagnostics, flow: Flow) -> Step {
 pub(crate) async fn trace_hop(diagnostics: &Diagnostics, flow: Flow) -> Result<Hop, String> {
     if flow.from.is_ipv4() != flow.to.is_ipv4() {
         return Err("the two addresses are of different families".to_owned());
+    }
+    if flow.to.is_multicast() {
+        return Ok(multicast::trace_hop(diagnostics, flow).await);
     }
     let devices = [flow.from, flow.to].map(|address| locate::host_veth(diagnostics, address));
     let is_own = diagnostics.ipam.own_addresses().contains(&flow.from)

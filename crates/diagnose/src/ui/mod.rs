@@ -71,6 +71,8 @@ pub struct WebUiInputs {
     pub status: Arc<dyn StatusBackend>,
     /// Probes other nodes through the tunnel.
     pub probes: Arc<ProbeDriver>,
+    /// `None` if multicast is off.
+    pub multicast: Option<weft_multicast::Multicast>,
     /// Where a failure of the flow history is reported.
     pub conditions: Arc<Conditions>,
 }
@@ -105,6 +107,7 @@ impl WebUi {
             kube,
             status,
             probes,
+            multicast,
             conditions,
         } = inputs;
         let history = policy
@@ -122,6 +125,7 @@ impl WebUi {
             ipam: ipam.clone(),
             dataplane,
             policy,
+            multicast,
             reader: Reader::default(),
         };
         let (me, state) = (mesh.me(), UiState::default());

@@ -104,6 +104,7 @@ async fn gather(ui: &WebUi, max_age_s: u8) -> Result<(ClusterHistory, Preview), 
         .flat_map(|it| it.record.real_addresses());
     let mut history =
         ClusterHistory::new(machine::now_ms(), ledger.ranges().to_vec(), addresses.collect());
+    history.has_multicast = ui.flows.multicast.is_some();
     let _guard = ui.state.gathering.lock().await;
     let queries = stream::iter(nodes).map(|(node, name)| async move {
         (name, query_view(ui, node, &ViewRequest::History { max_age_s }, QUERY_TIMEOUT).await)

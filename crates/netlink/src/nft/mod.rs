@@ -6,6 +6,7 @@ pub mod batch;
 mod ct;
 pub mod expr;
 pub mod fib;
+mod multicast;
 pub mod nat;
 pub mod ndp;
 pub mod queue;

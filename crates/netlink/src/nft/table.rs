@@ -3,7 +3,7 @@
 //! A rebuild fills a new *generation* of the sets while the old one still serves, and then switches
 //! the rules in one transaction. Dynamic sets belong to no generation, and keep their elements.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -89,6 +89,25 @@ impl ChainSpec {
         Self { name: name.to_owned(), hook: None, device: None, rules }
     }
 
+    fn create(&self, batch: &mut Batch<'_>) {
+        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| {
+            write_device_chain(w, &self.name, self.hook.as_ref(), self.device.as_deref());
+        });
+    }
+
+    fn flush(&self, batch: &mut Batch<'_>) {
+        batch.add(NFT_MSG_DELRULE, 0, |w| w.attr_str(NFTA_RULE_CHAIN, &self.name));
+    }
+
+    fn append_rules(&self, batch: &mut Batch<'_>) {
+        for rule in &self.rules {
+            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
+                w.attr_str(NFTA_RULE_CHAIN, &self.name);
+                w.nest(NFTA_RULE_EXPRESSIONS, |w| w.raw(rule));
+            });
+        }
+    }
+
     /// Makes it a base chain of the type `kind`.
     pub fn with_hook(self, kind: &str, hook: u32, priority: i32) -> Self {
         Self { hook: Some(Hook { kind: kind.to_owned(), hook, priority }), ..self }
@@ -127,6 +146,22 @@ impl Table {
     pub fn open(family: u8, name: &'static str, sets: Vec<SetSpec>) -> Result<Self, NetlinkError> {
         let socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
         Ok(Self { socket, family, name, sets, generation: 0, chains: None })
+    }
+
+    /// Like [`Self::open`], with [`NetlinkSocket::open_unreported`].
+    pub fn open_unreported(
+        family: u8,
+        name: &'static str,
+        sets: Vec<SetSpec>,
+    ) -> Result<Self, NetlinkError> {
+        Ok(Self {
+            socket: NetlinkSocket::open_unreported()?,
+            family,
+            name,
+            sets,
+            generation: 0,
+            chains: None,
+        })
     }
 
     /// Returns the netlink port ID in the notifications about this writer's changes.
@@ -180,19 +215,11 @@ impl Table {
         old_sets.retain(|name| self.sets.iter().all(|set| self.set_name(set.name) != *name));
         let mut batch = self.batch();
         batch.add(NFT_MSG_DELRULE, 0, |_| {});
-        for chain in chains.iter().filter(|chain| !old_chains.remove(&chain.name)) {
-            batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| {
-                write_device_chain(w, &chain.name, chain.hook.as_ref(), chain.device.as_deref());
-            });
-        }
-        for chain in &chains {
-            for rule in &chain.rules {
-                batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
-                    w.attr_str(NFTA_RULE_CHAIN, &chain.name);
-                    w.nest(NFTA_RULE_EXPRESSIONS, |w| w.raw(rule));
-                });
-            }
-        }
+        chains
+            .iter()
+            .filter(|it| !old_chains.remove(&it.name))
+            .for_each(|it| it.create(&mut batch));
+        chains.iter().for_each(|it| it.append_rules(&mut batch));
         batch.commit()?;
         self.chains = Some(chains);
 
@@ -205,6 +232,32 @@ impl Table {
             batch.add(NFT_MSG_DELCHAIN, 0, |w| w.attr_str(NFTA_CHAIN_NAME, name));
         }
         batch.commit()
+    }
+
+    /// Like [`Self::set_chains`], but writes only the chains that differ from those last written.
+    pub fn update_chains(&mut self, chains: Vec<ChainSpec>) -> Result<(), NetlinkError> {
+        let Some(written) = self.chains.as_ref().filter(|it| **it != chains) else {
+            return self.set_chains(chains);
+        };
+        let mut unused = BTreeMap::from_iter(written.iter().map(|it| (&it.name, it)));
+        let (mut batch, mut changed) =
+            (Batch::new(&mut self.socket, self.name).with_family(self.family), Vec::new());
+        for chain in &chains {
+            match unused.remove(&chain.name) {
+                Some(old) if old == chain => continue,
+                Some(old) => old.flush(&mut batch),
+                None => chain.create(&mut batch),
+            }
+            changed.push(chain);
+        }
+        changed.into_iter().for_each(|it| it.append_rules(&mut batch));
+        unused.values().for_each(|it| it.flush(&mut batch));
+        for name in unused.keys() {
+            batch.add(NFT_MSG_DELCHAIN, 0, |w| w.attr_str(NFTA_CHAIN_NAME, name));
+        }
+        batch.commit()?;
+        self.chains = Some(chains);
+        Ok(())
     }
 
     /// Returns true if the kernel has as many rules as were last written.
@@ -251,12 +304,27 @@ impl Table {
 
     /// Like [`Self::read_keys`], with the milliseconds until each key expires, or 0 if it never does.
     pub fn read_expiring_keys(&mut self, set: &str) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
+        self.read_keys_with(set, |it| be64(attr(it, NFTA_SET_ELEM_EXPIRATION)?))
+    }
+
+    /// Like [`Self::read_keys`], with the bytes that each key's counter has counted.
+    pub fn read_byte_counters(&mut self, set: &str) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
+        self.read_keys_with(set, |it| {
+            be64(attr(attr(attr(it, NFTA_SET_ELEM_EXPR)?, 2)?, NFTA_COUNTER_BYTES)?)
+        })
+    }
+
+    fn read_keys_with(
+        &mut self,
+        set: &str,
+        number_of: fn(&[u8]) -> Option<u64>,
+    ) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
         let lists = self.dump(NFT_MSG_GETSETELEM, Some(&self.set_name(set)), 3)?;
         let elements = lists.iter().flat_map(|list| attrs(list));
         Ok(elements
             .filter_map(|(_, it)| {
                 let key = attr(attr(it, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?.to_vec();
-                Some((key, attr(it, NFTA_SET_ELEM_EXPIRATION).and_then(be64).unwrap_or(0)))
+                Some((key, number_of(it).unwrap_or(0)))
             })
             .collect())
     }

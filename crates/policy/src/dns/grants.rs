@@ -5,9 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::ip;
-use weft_netlink::events::UNREPORTED_PORT;
 use weft_netlink::nft::expr::octets;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::Family;
@@ -26,7 +24,7 @@ pub(super) struct GrantWriter {
 impl GrantWriter {
     /// Reads the kernel's elements. Also returns the sets that exist.
     pub(super) fn open() -> Result<(Self, BTreeSet<SetId>), NetlinkError> {
-        let mut socket = NetlinkSocket::open_with_port(NETLINK_NETFILTER, Some(UNREPORTED_PORT))?;
+        let mut socket = NetlinkSocket::open_unreported()?;
         let (mut sets, mut installed) = (BTreeSet::new(), BTreeSet::new());
         for name in socket.retry_or_accept(kernel::read_set_shapes)?.into_keys() {
             let Some(set) = resolved_set_id(&name) else { continue };

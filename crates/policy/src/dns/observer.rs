@@ -220,7 +220,6 @@ impl DnsObserver {
 
     /// Reads the domain patterns' sets, and corrects their elements. Call this when the sets change.
     pub(crate) fn reconcile_grants(&mut self, resolved: &mut ResolvedAddresses) {
-        // The new writer needs the old one's port ID.
         self.writer = None;
         let result = GrantWriter::open().and_then(|(mut writer, sets)| {
             resolved.replace_sets(sets, Instant::now());

@@ -28,6 +28,7 @@ use crate::nflog::{self, DeniedPacket};
 use crate::nft::elements::{key_address, resolved_set_id};
 use crate::nft::layout::{Families, layout};
 use crate::nft::model::{Edit, Observed, diff};
+use crate::nft::multicast::with_multicast_chain;
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::nft::{LOG_GROUP, TABLE, kernel};
@@ -349,6 +350,7 @@ impl Driver {
     fn apply_retained(&mut self) -> Result<(), PolicyError> {
         let Stage::Retaining(retained) = &self.rules.stage else { return Ok(()) };
         let edit = self.retained_edit(retained, &self.rules.observed);
+        let edit = with_multicast_chain(edit, &self.rules.observed, self.config.has_multicast);
         self.write(&edit)?;
         self.rules.observed.apply(&edit);
         self.rules.converged = true;
@@ -407,6 +409,7 @@ impl Driver {
                 Stage::Retaining(retained) => self.retained_edit(retained, &observed),
                 _ => diff(&layout(self.inputs.world.state(), self.rules.families), &observed),
             };
+            let edit = with_multicast_chain(edit, &observed, self.config.has_multicast);
             let unchanged = edit.is_empty();
             let retaining = matches!(self.rules.stage, Stage::Retaining(_));
             let result = if unchanged { Ok(()) } else { self.transact(&edit) };

@@ -186,6 +186,9 @@ impl<K: Ord + Copy> Counters<K> {
 
 /// Returns the reason for a denial in terms of the policies.
 fn denial_reason(world: &World, drop: &DeniedPacket, direction: Direction) -> String {
+    if drop.to.is_multicast() && direction == Direction::Ingress {
+        return "the policy of a member of this group; `agent trace` names it".to_owned();
+    }
     let protocol = match drop.protocol {
         6 => Protocol::Tcp,
         17 => Protocol::Udp,

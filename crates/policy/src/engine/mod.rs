@@ -35,6 +35,8 @@ pub struct PolicyConfig {
     pub drop_established: bool,
     /// How DNS responses are read.
     pub dns: DnsConfig,
+    /// Whether multicast datagrams must be filtered too.
+    pub has_multicast: bool,
 }
 
 /// An error of the policy engine.

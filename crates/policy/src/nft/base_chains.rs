@@ -73,7 +73,7 @@ pub(crate) fn update_base_chains(out: &mut Desired) {
     out.chains.extend(needs.chains());
 }
 
-fn body(hook: u32, priority: i32, rules: Vec<Rule>) -> ChainSpec {
+pub(super) fn base_chain(hook: u32, priority: i32, rules: Vec<Rule>) -> ChainSpec {
     let hook = Hook { kind: "filter".to_owned(), hook, priority };
     ChainSpec { hook: Some(hook), rules: rules.into_iter().map(Rule::build).collect() }
 }
@@ -92,7 +92,7 @@ fn forward() -> ChainSpec {
     });
     let established = Rule::default().established().verdict(NF_ACCEPT, None);
     let own = [established, drop_replies(Family::V4), drop_replies(Family::V6)];
-    body(
+    base_chain(
         NF_INET_FORWARD,
         0,
         reopening.into_iter().chain(own).chain(Family::ALL.map(goto_judge_chain)).collect(),
@@ -108,7 +108,11 @@ fn output() -> ChainSpec {
         Rule::default().tcp_not_syn().verdict(NFT_JUMP, Some(LOST_CHAIN)),
         Rule::default().source_local().verdict(NF_ACCEPT, None),
     ];
-    body(NF_INET_LOCAL_OUT, 0, own.into_iter().chain(Family::ALL.map(goto_judge_chain)).collect())
+    base_chain(
+        NF_INET_LOCAL_OUT,
+        0,
+        own.into_iter().chain(Family::ALL.map(goto_judge_chain)).collect(),
+    )
 }
 
 fn input() -> ChainSpec {
@@ -117,7 +121,7 @@ fn input() -> ChainSpec {
         Rule::default().tcp_not_syn().verdict(NFT_GOTO, Some(LOST_CHAIN)),
     ];
     let by_source = Family::ALL.map(|family| dispatch_rule(Slot::ClusterEgress, family));
-    body(NF_INET_LOCAL_IN, PRIORITY_AFTER_IPVS, own.into_iter().chain(by_source).collect())
+    base_chain(NF_INET_LOCAL_IN, PRIORITY_AFTER_IPVS, own.into_iter().chain(by_source).collect())
 }
 
 /// Returns the rules of [`LOST_CHAIN`]. After the conntrack entry of a denied connection to this

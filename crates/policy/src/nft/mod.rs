@@ -14,6 +14,7 @@ pub(crate) mod ended_flows;
 pub mod kernel;
 pub(crate) mod layout;
 pub(crate) mod model;
+pub(crate) mod multicast;
 pub(crate) mod retained;
 pub(crate) mod track;
 

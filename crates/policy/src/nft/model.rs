@@ -9,6 +9,8 @@ use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL};
 
 /// Names of the base chains.
 pub(crate) const BASE_CHAINS: [&str; 3] = ["forward", "output", "input"];
+/// A further base chain, which does not depend on the policy. [`diff`] leaves it alone.
+pub(crate) const MULTICAST_CHAIN: &str = "multicast";
 
 /// The type and flags of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -192,6 +194,7 @@ pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
         || desired.chains.iter().any(rehooked)
         || observed.chains.iter().any(|(name, c)| {
             c.hook.is_some()
+                && name != MULTICAST_CHAIN
                 && !BASE_CHAINS.contains(&&**name)
                 && !desired.chains.contains_key(name)
         })
@@ -208,7 +211,7 @@ pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
             Some(_) => None,
         };
     }
-    let is_stale = |name: &&String| !desired.chains.contains_key(*name);
+    let is_stale = |name: &&String| *name != MULTICAST_CHAIN && !desired.chains.contains_key(*name);
     edit.old_chains = observed.chains.keys().filter(is_stale).cloned().collect_tree();
     let is_stale = |name: &&String| !desired.sets.contains_key(*name);
     edit.old_sets = observed.sets.keys().filter(is_stale).cloned().collect_tree();

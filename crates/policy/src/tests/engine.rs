@@ -75,7 +75,7 @@ pub(super) fn locals(numbers: &[usize]) -> Vec<LocalPod> {
 
 pub(super) fn config() -> PolicyConfig {
     let settings = Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: true };
-    PolicyConfig { settings, drop_established: true, dns: Default::default() }
+    PolicyConfig { settings, drop_established: true, dns: Default::default(), has_multicast: false }
 }
 
 pub(super) fn start(node: &Node, config: PolicyConfig) -> EngineHandle {

@@ -106,6 +106,7 @@ impl StatusBackend for CountingBackend {
             policy: None,
             services: None,
             load_balancer: None,
+            multicast: None,
             kubernetes: None,
         }
     }

@@ -6,6 +6,7 @@ use weft_overlay::detour;
 use weft_overlay::probe::{MIN_PROBE_LEN, Packet, udp_payload};
 use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Message};
 use weft_proto::wire::KINDS;
+use weft_proto::wire::multicast::MulticastUpdate;
 use weft_proto::wire::v1::{self, Hello, Rumor, SyncLeaves, SyncPart};
 
 /// The golden encoding of every message, in hexadecimal.
@@ -94,6 +95,10 @@ pub(super) fn message(bytes: &[u8]) {
         Relayed DialBack DialBackReply EndpointQuery Endpoints
         TunnelPause TunnelPort SummaryQuery Summary TakeoverQuery TakeoverReply TakeoverProbe
         DiagnoseQuery DiagnoseReply
+    }
+    if frame.kind == MulticastUpdate::KIND {
+        again::<MulticastUpdate>(&frame);
+        tried = true;
     }
     // The seeds include every kind, so this fails if the list above omits one.
     assert_eq!(tried, KINDS.iter().any(|known| known.0 == frame.kind), "kind {}", frame.kind);

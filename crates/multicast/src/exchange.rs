@@ -1,0 +1,187 @@
+//! Sends this node's announcement to every other node, and receives theirs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+use weft_host::lock;
+use weft_host::machine::spawn_in;
+use weft_mesh::net::{BoxFuture, CallError, PeerNet, Service};
+use weft_overlay::connect::{self, Outcome};
+use weft_proto::frame::Frame;
+use weft_proto::id::NodeId;
+use weft_proto::wire::multicast::{MulticastAnnouncement, MulticastUpdate};
+use weft_proto::wire::v1::{Ack, Failure};
+
+use crate::shared::Shared;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long a running agent may reject announcements before that is reported.
+const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// The pause after each announcement, per node in the cluster. It limits a node to 500 per second.
+const COOLDOWN_PER_NODE: Duration = Duration::from_millis(2);
+const KERNEL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node without an agent gets no more datagrams after this many unanswered probes.
+const MAX_LOST_PROBES: u32 = 3;
+/// Nothing listens on this TCP port, so a running kernel responds with a reset.
+const DISCARD_PORT: u16 = 9;
+
+/// Keeps one task for each other node, and replaces it when that node's agent stops or starts.
+pub(crate) async fn run(shared: &Arc<Shared>) {
+    let (mut views, me, session) = (
+        shared.mesh.watch(),
+        shared.mesh.me(),
+        Session { id: rand::random(), start: Instant::now() },
+    );
+    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<_, AbortHandle>::new());
+    loop {
+        let (view, ledger) = (views.borrow_and_update().clone(), shared.consensus.ledger());
+        let mut outdated = std::mem::take(&mut running);
+        let nodes = view
+            .members
+            .keys()
+            .copied()
+            .filter(|it| view.is_alive(*it))
+            .chain(ledger.members().map(|(node, _)| node));
+        for node in nodes.filter(|it| *it != me) {
+            let agent_run = view
+                .members
+                .get(&node)
+                .filter(|_| view.is_alive(node))
+                .map(|it| it.record.incarnation);
+            running.entry((node, agent_run)).or_insert_with_key(|key| {
+                outdated.remove(key).unwrap_or_else(|| match agent_run {
+                    Some(_) => spawn_in(&mut tasks, announce_to(shared.clone(), node, session)),
+                    None => spawn_in(&mut tasks, probe_kernel(shared.clone(), node)),
+                })
+            });
+        }
+        for ((node, _), task) in outdated {
+            task.abort();
+            lock(&shared.report).uninformed_peers.remove(&node);
+            if ledger.member(node).is_none() && !view.is_alive(node) {
+                shared
+                    .update_inputs(|it| drop((it.updates.remove(&node), it.failed.remove(&node))));
+            }
+        }
+        while tasks.try_join_next().is_some() {}
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// This run of the agent.
+#[derive(Clone, Copy)]
+struct Session {
+    id: u64,
+    start: Instant,
+}
+
+async fn announce_to(shared: Arc<Shared>, node: NodeId, session: Session) {
+    set_failed(&shared, node, false);
+    let mut latest = shared.announcement.subscribe();
+    // An older agent would close the connection on a large message of an unknown kind.
+    send_until_acknowledged(&shared, node, session, || None).await;
+    loop {
+        send_until_acknowledged(&shared, node, session, || latest.borrow_and_update().clone())
+            .await;
+        sleep(COOLDOWN_PER_NODE * shared.mesh.view().members.len() as u32).await;
+        if latest.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn send_until_acknowledged(
+    shared: &Shared,
+    node: NodeId,
+    session: Session,
+    mut latest: impl FnMut() -> Option<MulticastAnnouncement>,
+) {
+    let (start, mut delay) = (Instant::now(), MIN_RETRY_DELAY);
+    loop {
+        let update = MulticastUpdate {
+            session: session.id,
+            sequence: session.start.elapsed().as_micros() as u64,
+            announcement: latest(),
+        };
+        let result =
+            async { shared.mesh.call(node, Frame::new(&update)?, CALL_TIMEOUT).await }.await;
+        match result {
+            Ok(_) => break,
+            Err(_) if start.elapsed() < REJECTION_GRACE_PERIOD => {}
+            Err(error) => {
+                // Its multicast is off, so its last announcement is obsolete.
+                if lock(&shared.report).uninformed_peers.insert(node)
+                    && matches!(error, CallError::Rejected(_))
+                {
+                    shared.update_inputs(|it| drop(it.updates.remove(&node)));
+                }
+            }
+        }
+        sleep(delay).await;
+        delay = MAX_RETRY_DELAY.min(2 * delay);
+    }
+    lock(&shared.report).uninformed_peers.remove(&node);
+}
+
+/// Finds out whether a node whose agent is down still runs its pods.
+async fn probe_kernel(shared: Arc<Shared>, node: NodeId) {
+    let mut lost_probes = 0_u32;
+    loop {
+        sleep(KERNEL_PROBE_INTERVAL).await;
+        let update = lock(&shared.inputs).updates.get(&node).cloned();
+        let Some(address) =
+            update.and_then(|it| it.announcement.as_ref()?.overlay.first().copied())
+        else {
+            continue;
+        };
+        let outcome = connect::try_tcp(
+            &shared.ipam.own_addresses(),
+            (address, DISCARD_PORT).into(),
+            KERNEL_PROBE_INTERVAL,
+        )
+        .await;
+        lost_probes = if matches!(outcome, Outcome::Open(_) | Outcome::Closed(_)) {
+            0
+        } else {
+            lost_probes.saturating_add(1)
+        };
+        set_failed(&shared, node, lost_probes >= MAX_LOST_PROBES);
+    }
+}
+
+fn set_failed(shared: &Shared, node: NodeId, has_failed: bool) {
+    if lock(&shared.inputs).failed.contains(&node) != has_failed {
+        shared.update_inputs(|it| {
+            it.failed.remove(&node);
+            it.failed.extend(has_failed.then_some(node));
+        });
+    }
+}
+
+/// The mesh service that receives announcements.
+pub(crate) struct Receiver(pub Arc<Shared>);
+
+impl Service for Receiver {
+    fn handle(&self, from: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
+        Box::pin(async move {
+            let update: MulticastUpdate = frame.decode()?;
+            self.0.update_inputs(|inputs| {
+                // A call that has timed out may arrive after its successor.
+                let is_outdated = inputs.updates.get(&from).is_some_and(|it| {
+                    it.session == update.session && it.sequence > update.sequence
+                });
+                if update.announcement.is_some() && !is_outdated {
+                    inputs.updates.insert(from, Arc::new(update));
+                }
+            });
+            Ok(Some(Frame::new(&Ack)?))
+        })
+    }
+}

@@ -1,0 +1,231 @@
+//! Starts multicast, and reports its state to the rest of the agent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context, Result};
+use k8s_openapi::api::core::v1::ObjectReference;
+use tokio::sync::watch;
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::IpamService;
+use weft_config::{Config, MulticastDomains};
+use weft_dataplane::intent::Routes;
+use weft_host::lock;
+use weft_host::pending_tasks::PendingTasks;
+use weft_host::text::join_first;
+use weft_kube::events::Emitter;
+use weft_kube::problem_events::publish_problems;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::{PeerNet, Service};
+use weft_netlink::nft::table::Table;
+use weft_netlink::thread;
+use weft_proto::Family;
+use weft_proto::api::flows::Flow;
+use weft_proto::api::multicast::{GroupStatus, MAX_LISTED_GROUPS, MulticastStatus};
+use weft_proto::api::{Condition, Health, Reason};
+use weft_proto::frame::Message;
+use weft_proto::wire::multicast::MulticastUpdate;
+
+use crate::plan::{GroupKey, LocalPod, Plan};
+use crate::rules::TABLE;
+use crate::shared::Shared;
+use crate::{engine, exchange};
+
+/// Maximum number of pods or nodes that a condition names.
+const MAX_NAMED_ITEMS: usize = 3;
+
+/// The handles that multicast needs.
+pub struct MulticastInputs {
+    /// The agent's configuration.
+    pub config: Arc<Config>,
+    /// The emitter of Events, if there is an API server.
+    pub events: Option<Emitter>,
+    /// Carries the announcements.
+    pub mesh: MeshHandle,
+    /// The source of the members and their blocks.
+    pub consensus: ConsensusHandle,
+    /// The source of this node's pods.
+    pub ipam: Arc<IpamService>,
+}
+
+/// The handle to multicast on this node.
+#[derive(Clone)]
+pub struct Multicast(Arc<Shared>);
+
+impl Multicast {
+    /// Starts multicast if it is configured, and otherwise removes what an earlier run has left.
+    pub fn start(inputs: MulticastInputs, tasks: &mut PendingTasks) -> Result<Option<Self>> {
+        let MulticastInputs { config, events, mesh, consensus, ipam } = inputs;
+        if config.multicast == MulticastDomains::Off {
+            return remove(&config).map(|_| None);
+        }
+        let (waker, wakeup) = thread::wakeup_pipe()?;
+        let shared = Arc::new(Shared {
+            config,
+            mesh,
+            consensus,
+            ipam,
+            inputs: Mutex::default(),
+            report: Mutex::default(),
+            announcement: watch::Sender::default(),
+            waker,
+        });
+        let receiver: Arc<dyn Service> = Arc::new(exchange::Receiver(shared.clone()));
+        shared.mesh.register(&[MulticastUpdate::KIND], &receiver);
+        tasks.add(run(shared.clone(), wakeup, events));
+        Ok(Some(Self(shared)))
+    }
+
+    /// Takes the detours from the data plane's routes.
+    pub fn set_routes(&self, routes: &Routes) {
+        let detours = routes.peers.iter().filter_map(|(node, it)| Some((*node, it.relay?.node)));
+        self.0.update_inputs(|it| it.detours = detours.collect());
+    }
+
+    /// Returns the multicast section of `agent status`.
+    pub fn status(&self) -> MulticastStatus {
+        let (report, mut status) = (lock(&self.0.report), MulticastStatus::default());
+        if let Some(plan) = &report.plan {
+            let keys = BTreeSet::from_iter(plan.forwarding.keys().chain(plan.member_nodes.keys()));
+            status.group_count = keys.len();
+            status.local_memberships = plan.forwarding.values().map(|it| it.always.len()).sum();
+            status.groups = keys
+                .into_iter()
+                .take(MAX_LISTED_GROUPS)
+                .map(|it| self.describe_group(plan, *it))
+                .collect();
+        }
+        MulticastStatus {
+            namespaces: self.0.config.multicast.to_string(),
+            limited_pods: report.limited_pods.len(),
+            ..status
+        }
+    }
+
+    /// Returns the members that get a sender's datagrams to a group, or why this node forwards none.
+    pub fn find_members(&self, sender: IpAddr, group: IpAddr) -> Result<GroupStatus, String> {
+        let report = lock(&self.0.report);
+        report.error.clone().map_or(Ok(()), Err)?;
+        let plan = report.plan.as_ref().ok_or("the agent is still starting")?;
+        let domain = plan.senders.get(&sender).ok_or_else(|| {
+            format!("{sender} is not a pod that MULTICAST={} covers", self.0.config.multicast)
+        })?;
+        Ok(self.describe_group(plan, (group, *domain)))
+    }
+
+    fn describe_group(&self, plan: &Plan, key @ (address, domain): GroupKey) -> GroupStatus {
+        let view = self.0.mesh.view();
+        let nodes = BTreeSet::from_iter(
+            plan.member_nodes.get(&key).into_iter().flatten().map(|(node, _)| view.name_of(*node)),
+        );
+        GroupStatus {
+            address,
+            namespaces: self.0.config.multicast.name_of(domain),
+            local_members: plan
+                .forwarding
+                .get(&key)
+                .into_iter()
+                .flat_map(|it| &it.always)
+                .copied()
+                .collect(),
+            other_nodes: nodes.into_iter().collect(),
+        }
+    }
+
+    /// Returns what the local pods have sent to groups in the last minute.
+    pub fn flows(&self) -> Vec<Flow> {
+        lock(&self.0.report).flows.clone()
+    }
+
+    /// Returns the current health conditions.
+    pub fn conditions(&self) -> Vec<Condition> {
+        let (report, view) = (lock(&self.0.report), self.0.mesh.view());
+        let peers =
+            join_first(report.uninformed_peers.iter().map(|it| view.name_of(*it)), MAX_NAMED_ITEMS);
+        let rejection = (!peers.is_empty())
+            .then(|| format!("cannot send the groups to {peers}, where MULTICAST may be off"));
+        let failure = report.error.clone().or(rejection).map(|why| {
+            Condition::new(
+                Health::Degraded,
+                Reason::MulticastFailed,
+                format!("multicast: {why}"),
+                "see `agent explain MulticastFailed`",
+            )
+        });
+        let pods = report.limited_pods.iter().map(|(pod, why)| {
+            format!("{}/{} {why}", pod.namespace, pod.name).trim_start_matches('/').to_owned()
+        });
+        let limit = (!report.limited_pods.is_empty())
+            .then(|| limit_condition(join_first(pods, MAX_NAMED_ITEMS)));
+        failure.into_iter().chain(limit).collect()
+    }
+}
+
+fn limit_condition(message: String) -> Condition {
+    Condition::new(
+        Health::Degraded,
+        Reason::MulticastLimit,
+        message,
+        "the pod misses some groups; see `agent explain MulticastLimit`",
+    )
+}
+
+/// Runs all parts. It returns only after a failure, which makes the agent restart.
+async fn run(shared: Arc<Shared>, wakeup: UnixStream, events: Option<Emitter>) {
+    let (mut leases, for_engine) = (shared.ipam.watch(), shared.clone());
+    let thread = std::thread::Builder::new().name("multicast".to_owned());
+    if let Err(error) = thread.spawn(move || engine::run(&for_engine, &wakeup)) {
+        return tracing::error!("cannot start multicast: {error}");
+    }
+    let follow_leases = async {
+        while leases.changed().await.is_ok() {
+            thread::wake(&shared.waker);
+        }
+    };
+    let problems = || {
+        let pods = lock(&shared.report)
+            .limited_pods
+            .clone()
+            .into_iter()
+            .filter(|(pod, _)| !pod.namespace.is_empty());
+        Some(BTreeMap::from_iter(
+            pods.map(|(pod, why)| (pod, vec![limit_condition(format!("this pod {why}"))])),
+        ))
+    };
+    let publish_events = async {
+        match &events {
+            Some(events) => publish_problems(events, problems, pod_reference).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        () = follow_leases => {}
+        () = publish_events => {}
+        () = exchange::run(&shared) => {}
+    }
+}
+
+fn pod_reference(pod: &LocalPod) -> ObjectReference {
+    ObjectReference {
+        api_version: Some("v1".to_owned()),
+        kind: Some("Pod".to_owned()),
+        namespace: Some(pod.namespace.clone()),
+        name: Some(pod.name.clone()),
+        uid: pod.uid.clone(),
+        ..ObjectReference::default()
+    }
+}
+
+/// Removes the multicast rules and the saved memberships. Returns whether there were rules.
+pub fn remove(config: &Config) -> Result<bool> {
+    let _ = std::fs::remove_file(config.run_dir.join(engine::FILE));
+    let mut had_rules = false;
+    for family in Family::ALL {
+        had_rules |= Table::open(family.af_number(), TABLE, Vec::new())?
+            .remove()
+            .context("cannot remove the multicast rules")?;
+    }
+    Ok(had_rules)
+}

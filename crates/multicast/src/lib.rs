@@ -1,0 +1,23 @@
+//! Multicast between pods.
+//!
+//! ```text
+//! IGMP and MLD reports ─► membership ─┬─► announcement ─► other nodes
+//! other nodes' announcements ─────────┴─► plan ─► nftables `dup` rules
+//! ```
+//!
+//! A *domain* is a set of namespaces whose pods share their groups, like the hosts of one LAN.
+//! `packets`, `membership`, `plan` and `rules` do no I/O.
+
+mod engine;
+mod exchange;
+mod handle;
+mod kernel;
+mod membership;
+mod packets;
+mod plan;
+mod rules;
+mod shared;
+mod snooper;
+mod traffic;
+
+pub use handle::{Multicast, MulticastInputs, remove};

@@ -1,0 +1,162 @@
+//! Decides where this node copies the datagrams of each group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use weft_config::MulticastDomains;
+use weft_proto::id::NodeId;
+use weft_proto::wire::multicast::MulticastAnnouncement;
+
+use crate::membership::PodGroups;
+
+/// A pod of this node that may use multicast.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LocalPod {
+    pub veth: String,
+    /// Empty outside Kubernetes.
+    pub namespace: String,
+    pub name: String,
+    pub uid: Option<String>,
+    pub addresses: Vec<IpAddr>,
+}
+
+/// The groups of the local pods, by host-side veth.
+pub(crate) type Memberships = BTreeMap<String, PodGroups>;
+
+/// Another node that has multicast turned on.
+pub(crate) struct Peer<'a> {
+    pub announcement: &'a MulticastAnnouncement,
+    /// Its parts of the pod CIDRs. Announced addresses outside them are ignored.
+    pub blocks: Vec<IpNet>,
+    /// Whether neither its agent nor its kernel responds.
+    pub has_failed: bool,
+}
+
+impl Peer<'_> {
+    fn owns(&self, address: &IpAddr) -> bool {
+        self.blocks.iter().any(|it| it.contains(address))
+    }
+}
+
+/// A group's address, and the index of its domain.
+pub(crate) type GroupKey = (IpAddr, usize);
+
+/// The addresses along whose routes a datagram is copied.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct NextHops {
+    /// These get every datagram, except their own.
+    pub always: BTreeSet<IpAddr>,
+    /// These get only the datagrams of local pods.
+    pub if_local_sender: BTreeSet<IpAddr>,
+}
+
+pub(crate) type ForwardingTable = BTreeMap<GroupKey, NextHops>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Plan {
+    /// The domain of each pod address in the cluster that may send.
+    pub senders: BTreeMap<IpAddr, usize>,
+    /// The local members, and the overlay addresses of the other nodes with members.
+    pub forwarding: ForwardingTable,
+    /// The other nodes with members, and their overlay addresses.
+    pub member_nodes: BTreeMap<GroupKey, BTreeMap<NodeId, IpAddr>>,
+    /// For each node that uses this one as a relay: its blocks, and where its datagrams go.
+    pub relayed: Vec<(Vec<IpNet>, ForwardingTable)>,
+}
+
+pub(crate) struct Planner<'a> {
+    pub me: NodeId,
+    pub domains: &'a MulticastDomains,
+    pub pods: &'a [LocalPod],
+    pub memberships: &'a Memberships,
+    pub peers: BTreeMap<NodeId, Peer<'a>>,
+    /// Maps each node that this one reaches by a detour to its relay.
+    pub detours: &'a BTreeMap<NodeId, NodeId>,
+}
+
+impl Planner<'_> {
+    pub(crate) fn plan(&self) -> Plan {
+        let mut plan = Plan::default();
+        self.peers.iter().for_each(|(node, peer)| self.add_peer(*node, peer, &mut plan));
+        let mut local_domains = BTreeSet::new();
+        for pod in self.pods {
+            let Some(domain) = self.domains.index_of(&pod.namespace) else { continue };
+            local_domains.insert(domain);
+            plan.senders.extend(pod.addresses.iter().map(|it| (*it, domain)));
+            for (group, address) in self.groups_of(pod) {
+                plan.forwarding.entry((group, domain)).or_default().always.insert(address);
+            }
+        }
+        for (key, nodes) in
+            plan.member_nodes.iter().filter(|((_, it), _)| local_domains.contains(it))
+        {
+            // A relay copies a datagram to all nodes behind it, so it must get only one.
+            let mut relays = BTreeSet::new();
+            let needed = nodes
+                .iter()
+                .filter(|(node, _)| self.detours.get(node).is_none_or(|it| relays.insert(it)));
+            plan.forwarding.entry(*key).or_default().if_local_sender =
+                needed.map(|(_, it)| *it).collect();
+        }
+        plan.relayed = self
+            .peers
+            .values()
+            .filter_map(|it| Some((it.blocks.clone(), self.plan_relay(it, &plan)?)))
+            .collect();
+        plan
+    }
+
+    fn add_peer(&self, node: NodeId, peer: &Peer<'_>, plan: &mut Plan) {
+        for (name, namespace) in &peer.announcement.namespaces {
+            let Some(domain) = self.domains.index_of(name) else { continue };
+            plan.senders
+                .extend(namespace.pods.iter().filter(|it| peer.owns(it)).map(|it| (*it, domain)));
+            for &group in namespace.groups.iter().filter(|it| it.is_multicast() && !peer.has_failed)
+            {
+                if let Some(address) =
+                    in_family_of(group, &peer.announcement.overlay).filter(|it| peer.owns(it))
+                {
+                    plan.member_nodes.entry((group, domain)).or_default().insert(node, address);
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if this node relays nothing for `origin`.
+    fn plan_relay(&self, origin: &Peer<'_>, plan: &Plan) -> Option<ForwardingTable> {
+        let mut table = ForwardingTable::new();
+        for (target, _) in
+            origin.announcement.detours.iter().filter(|(_, relay)| **relay == self.me)
+        {
+            for (key, address) in
+                plan.member_nodes.iter().filter_map(|(key, all)| Some((key, all.get(target)?)))
+            {
+                table.entry(*key).or_default().always.insert(*address);
+            }
+        }
+        (!table.is_empty()).then_some(table)
+    }
+
+    /// Returns a pod's groups, each with the pod's address of the same IP family.
+    fn groups_of(&self, pod: &LocalPod) -> impl Iterator<Item = (IpAddr, IpAddr)> {
+        let groups = self.memberships.get(&pod.veth).into_iter().flat_map(PodGroups::groups);
+        groups.filter_map(|group| Some((group, in_family_of(group, &pod.addresses)?)))
+    }
+
+    /// Returns what this node tells the others.
+    pub(crate) fn announcement(&self, overlay: Vec<IpAddr>) -> MulticastAnnouncement {
+        let mut announcement =
+            MulticastAnnouncement { overlay, detours: self.detours.clone(), ..Default::default() };
+        for pod in self.pods {
+            let namespace = announcement.namespaces.entry(pod.namespace.clone()).or_default();
+            namespace.pods.extend(&pod.addresses);
+            namespace.groups.extend(self.groups_of(pod).map(|(group, _)| group));
+        }
+        announcement
+    }
+}
+
+fn in_family_of(group: IpAddr, addresses: &[IpAddr]) -> Option<IpAddr> {
+    addresses.iter().copied().find(|it| it.is_ipv6() == group.is_ipv6())
+}

@@ -1,0 +1,61 @@
+//! The state that the engine's thread shares with the asynchronous tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::watch;
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::IpamService;
+use weft_config::Config;
+use weft_host::lock;
+use weft_mesh::MeshHandle;
+use weft_netlink::thread;
+use weft_proto::api::flows::Flow;
+use weft_proto::id::NodeId;
+use weft_proto::wire::multicast::{MulticastAnnouncement, MulticastUpdate};
+
+use crate::plan::{LocalPod, Plan};
+
+/// What the engine knows about the other nodes.
+#[derive(Clone, Default)]
+pub(crate) struct Inputs {
+    pub updates: BTreeMap<NodeId, Arc<MulticastUpdate>>,
+    /// The nodes on which neither the agent nor the kernel responds.
+    pub failed: BTreeSet<NodeId>,
+    /// Maps each node that this one reaches by a detour to its relay.
+    pub detours: BTreeMap<NodeId, NodeId>,
+}
+
+/// The engine's results, for status and diagnostics.
+#[derive(Default)]
+pub(crate) struct Report {
+    /// The plan that is in the kernel. `None` until the first write.
+    pub plan: Option<Plan>,
+    pub error: Option<String>,
+    /// The pods that exceed a limit, and its description.
+    pub limited_pods: Vec<(LocalPod, String)>,
+    pub flows: Vec<Flow>,
+    /// The running agents that keep rejecting this node's announcements.
+    pub uninformed_peers: BTreeSet<NodeId>,
+}
+
+pub(crate) struct Shared {
+    pub config: Arc<Config>,
+    pub mesh: MeshHandle,
+    pub consensus: ConsensusHandle,
+    pub ipam: Arc<IpamService>,
+    pub inputs: Mutex<Inputs>,
+    pub report: Mutex<Report>,
+    /// `None` until the first write.
+    pub announcement: watch::Sender<Option<MulticastAnnouncement>>,
+    pub waker: UnixStream,
+}
+
+impl Shared {
+    /// Changes the inputs, and makes the engine read them, the leases and the ledger again.
+    pub(crate) fn update_inputs(&self, change: impl FnOnce(&mut Inputs)) {
+        change(&mut lock(&self.inputs));
+        thread::wake(&self.waker);
+    }
+}

@@ -1,0 +1,65 @@
+//! Expressions that match and copy multicast datagrams.
+
+use std::net::IpAddr;
+
+use weft_proto::Family;
+
+use super::expr::{REG, Rule, octets};
+use crate::uapi::*;
+
+impl Rule {
+    /// Matches a multicast destination. In an `inet` table, the rule must also match the family.
+    pub fn multicast_destination(self, family: Family) -> Self {
+        match family {
+            Family::V4 => {
+                self.load_network(16, 4).mask(REG, &[0xf0, 0, 0, 0]).equals(REG, &[0xe0, 0, 0, 0])
+            }
+            Family::V6 => self.load_network(24, 1).equals(REG, &[0xff]),
+        }
+    }
+
+    /// Matches a destination in `first..=last`.
+    pub fn destination_between(self, first: IpAddr, last: IpAddr) -> Self {
+        self.load_address(false, Family::of(first), REG)
+            .compare(REG, NFT_CMP_GTE, &octets(first))
+            .compare(REG, NFT_CMP_LTE, &octets(last))
+    }
+
+    /// Like [`Self::duplicate_via`], with a fixed next hop.
+    pub fn duplicate_to(self, next_hop: IpAddr) -> Self {
+        self.load_immediate(REG, &octets(next_hop)).duplicate_via(REG)
+    }
+
+    /// Loads the next hop of the packet's route into [`REG`].
+    pub fn load_next_hop(self, family: Family) -> Self {
+        self.expr("rt", |w| {
+            w.attr_be32(1, REG);
+            w.attr_be32(2, if family.is_ipv6() { NFT_RT_NEXTHOP6 } else { NFT_RT_NEXTHOP4 });
+        })
+    }
+
+    /// Sets the TTL or hop limit without updating the checksum. Copies get a new checksum, but the
+    /// packet itself must be dropped.
+    pub fn set_ttl_of_copies(self, family: Family, ttl: u8) -> Self {
+        self.load_immediate(REG, &[ttl]).store_in_ip_header(
+            if family.is_ipv6() { 7 } else { 8 },
+            1,
+            0,
+        )
+    }
+
+    /// Overwrites the IPv6 source with [`REG`], and updates the transport header's checksum.
+    pub fn store_ipv6_source(self) -> Self {
+        self.store_in_ip_header(8, 16, NFT_PAYLOAD_L4CSUM_PSEUDOHDR)
+    }
+
+    fn store_in_ip_header(self, offset: u32, len: u32, checksum_flags: u32) -> Self {
+        self.expr("payload", |w| {
+            w.attr_be32(2, NFT_PAYLOAD_NETWORK_HEADER);
+            w.attr_be32(3, offset);
+            w.attr_be32(4, len);
+            w.attr_be32(5, REG);
+            w.attr_be32(8, checksum_flags);
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! Multicast during restarts, failures and a migration.
+
+use std::time::Duration;
+
+use anyhow::{anyhow, ensure};
+use weft_tests::previous_cni::PreviousCni;
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
+
+use super::sockets::{GROUPS, GroupSocket, cluster, join_all, verify_all_groups, wait_copy_rules};
+use crate::detours::{drop_between, wait_detour};
+use crate::takeover_obstacles::{notes, set_env, take_over, unmigrated_node};
+
+fn restart_with(cluster: &mut Cluster, number: usize, value: &str) -> Result {
+    let node = cluster.node_mut(number);
+    node.spec_mut().env.push(("MULTICAST".to_owned(), value.to_owned()));
+    node.restart().map(drop)
+}
+
+#[test]
+fn datagrams_keep_flowing_while_agents_are_down_and_restart() -> Result {
+    let mut cluster = cluster(3).start()?;
+    let pods = cluster.add_pods_on(&[1, 1, 2, 3])?;
+    let all = join_all(&pods, GROUPS[0])?;
+    all[0].wait_reaches(&all[1..])?;
+    let file = cluster.node(1).spec().run_dir().join("multicast.json");
+    wait_until("the saved memberships", WAIT_TIMEOUT, || {
+        Ok(std::fs::read_to_string(&file)?.matches("239.255.0.1").count() == 4)
+    })?;
+    let mut cause_faults = || -> Result {
+        cluster.node_mut(3).kill9()?;
+        cluster.node_mut(2).kill9()?;
+        cluster.node_mut(1).restart()?;
+        cluster.node_mut(2).start()?;
+        // A new group proves that the restarted agents have replaced their rules.
+        let later = join_all(&pods[..3], GROUPS[1])?;
+        later[0].wait_reaches(&later[1..]).map(drop)
+    };
+    std::thread::scope(|scope| {
+        let all = &all;
+        let (stop, stopped) = std::sync::mpsc::channel::<()>();
+        let stream = scope.spawn(move || -> Result {
+            while stopped.recv_timeout(Duration::from_millis(2))
+                == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
+            {
+                all[0].deliver(&all[1..], 1, 100)?;
+            }
+            Ok(())
+        });
+        cause_faults()?;
+        drop(stop);
+        stream.join().map_err(|_| anyhow!("the sender has panicked"))?
+    })?;
+
+    wait_copy_rules(cluster.node(1), 4)?;
+    cluster.node(3).cut()?;
+    wait_copy_rules(cluster.node(1), 3)?;
+    cluster.node(3).heal()?;
+    all[0].wait_reaches(&all[1..]).map(drop)
+}
+
+#[test]
+fn queries_find_older_members_and_rules_are_repaired_and_removed() -> Result {
+    let mut cluster = cluster(2).env("MULTICAST", "off").start()?;
+    let pods = cluster.add_pods(1)?;
+    // The pod then sends only one unsolicited report, before multicast is on.
+    pods[1].netns().exec(&[
+        "sysctl",
+        "-w",
+        "net.ipv4.igmp_qrv=1",
+        "net.ipv6.conf.eth0.mldv2_unsolicited_report_interval=1",
+    ])?;
+    let groups = [join_all(&pods, GROUPS[0])?, join_all(&pods, GROUPS[3])?];
+    let wait_delivery =
+        || groups.iter().try_for_each(|all| all[0].wait_reaches(&all[1..]).map(drop));
+    (1..=2).try_for_each(|it| restart_with(&mut cluster, it, "all"))?;
+    wait_delivery()?;
+    cluster.node(2).exec(&["nft", "flush ruleset"])?;
+    wait_copy_rules(cluster.node(2), 4)?;
+    wait_delivery()?;
+    restart_with(&mut cluster, 2, "off")?;
+    ensure!(!cluster.node(2).exec(&["nft", "list ruleset"])?.contains("multicast"));
+    Ok(())
+}
+
+#[test]
+fn two_detours_through_one_relay_deliver_each_datagram_once() -> Result {
+    let cluster = cluster(4).start()?;
+    let pods = cluster.add_pods(1)?;
+    let all = join_all(&pods, GROUPS[0])?;
+    all[0].wait_reaches(&all[1..])?;
+    drop_between(
+        &cluster,
+        &[(1, 3), (3, 1), (1, 4), (4, 1)].map(|(from, to)| (from, to, "udp dport 6784")),
+    )?;
+    all[0].wait_reaches(&all[1..])?;
+    ensure!([wait_detour(&cluster, 1, 3)?, wait_detour(&cluster, 1, 4)?] == [2, 2]);
+    all[3].wait_reaches(&all[..3])?;
+    all[3].deliver(&all[..3], 10, 100)?;
+    drop(all);
+    cluster.nodes().iter().try_for_each(|it| wait_copy_rules(it, 0).map(drop))?;
+    verify_all_groups(&pods)
+}
+
+#[test]
+fn the_pods_of_weave_net_keep_their_groups() -> Result {
+    let (mut cluster, old) = unmigrated_node(PreviousCni::Weave)?;
+    let all = [0, 1]
+        .map(|it| GroupSocket::join(&old.pods[it].netns(), GROUPS[0]))
+        .into_iter()
+        .collect::<Result<Vec<_>>>()?;
+    all[0].wait_reaches(&all[1..])?;
+    ensure!(notes(cluster.node(1))?.contains("set MULTICAST=all"));
+    set_env(&mut cluster, "MULTICAST", "all");
+    take_over(&mut cluster)?;
+    wait_copy_rules(cluster.node(1), 2)?;
+    all[0].wait_reaches(&all[1..])?;
+    all[0].deliver(&all[1..], 10, 100).map(drop)
+}

@@ -1,0 +1,8 @@
+//! Multicast between pods, with real packets.
+
+mod applications;
+mod benchmark;
+mod delivery;
+mod faults;
+mod isolation;
+mod sockets;
