@@ -52,10 +52,10 @@ pub(crate) fn run(invocation: &Invocation, command: Option<&Cmd>) -> Result<u8> 
             );
         }
         // kubectl may exit with 0 when a proxy closes an idle connection.
-        Some(Cmd::Flows(args)) if args.follow && code == 0 => {
+        _ if follows_flows(invocation, command) && code == 0 => {
             bail!("the connection to {} was closed", pod.name)
         }
-        Some(Cmd::Status { all: true, .. }) => {
+        _ if is_cluster_status(invocation, command) => {
             return Ok(code.max(warn_about_unready_pods(&agents, cluster_flags).into()));
         }
         // The agent suggests the next command, but does not know how the cluster was selected.
@@ -65,6 +65,18 @@ pub(crate) fn run(invocation: &Invocation, command: Option<&Cmd>) -> Result<u8> 
         _ => {}
     }
     Ok(code)
+}
+
+/// Also recognizes the command if it has a flag that only a newer agent knows.
+fn is_cluster_status(invocation: &Invocation, command: Option<&Cmd>) -> bool {
+    matches!(command, Some(Cmd::Status { all: true, .. }))
+        || invocation.command == "status"
+            && ["--all", "-a"].iter().any(|it| invocation.has_flag(it))
+}
+
+fn follows_flows(invocation: &Invocation, command: Option<&Cmd>) -> bool {
+    matches!(command, Some(Cmd::Flows(args)) if args.follow)
+        || invocation.command == "flows" && invocation.has_flag("--follow")
 }
 
 /// Returns the agent's stdin, if the command reads it.
@@ -80,7 +92,7 @@ fn open_input(invocation: &Invocation, command: Option<&Cmd>) -> Result<Option<S
             Some(Stdio::inherit())
         }
         // No signal reaches the pod, so the end of this pipe is what stops the command.
-        (None, Some(Cmd::Flows(args))) if args.follow => Some(Stdio::piped()),
+        (None, _) if follows_flows(invocation, command) => Some(Stdio::piped()),
         _ => None,
     })
 }
@@ -130,9 +142,9 @@ fn implied_flags(invocation: &Invocation, command: Option<&Cmd>) -> Vec<String> 
         if !has_scope && (args.follow || args.has_filter_flags()) {
             flags.push("--all".to_owned());
         }
-        if args.follow && !args.until_eof {
-            flags.push("--until-eof".to_owned());
-        }
+    }
+    if follows_flows(invocation, command) && !invocation.has_flag("--until-eof") {
+        flags.push("--until-eof".to_owned());
     }
     flags
 }

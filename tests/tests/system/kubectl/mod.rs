@@ -221,6 +221,7 @@ fn cluster_status_is_not_ok_while_an_agent_pod_is_not_ready() -> Result {
     let (code, text) = cluster.weft(&[])?;
     ensure!(code == Some(1) && text.contains("1 of 3 agent pods are not ready"), "{text}");
     ensure!(text.contains("Their nodes: n1\n"), "{text}");
+    ensure!(cluster.weft(&["status", "--all", "--newer-flag"])?.1.contains("Their nodes: n1"));
     cluster.set("pods", &PODS.replace("False", "True"))?;
     let expected = "exec -n net weft-a -c weft -- agent status --all";
     ensure!(cluster.weft(&[])? == (Some(0), expected.to_owned()));
