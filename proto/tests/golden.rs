@@ -223,6 +223,7 @@ fn all() -> Vec<(String, String)> {
         overlay: vec![[10, 32, 0, 1].into()],
         namespaces: [("a".to_owned(), namespace)].into(),
         detours: [(from, to)].into(),
+        setting: "a".to_owned(),
     });
     golden.add("multicast", &MulticastUpdate { session: 1, sequence: 2, announcement });
     golden.add("relayed", &Relayed { from, to, packet: vec![1, 2, 3] });

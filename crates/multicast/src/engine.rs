@@ -26,7 +26,7 @@ use crate::snooper::Snooper;
 use crate::traffic::TrafficMeter;
 
 /// The name of the file in `RUN_DIR`.
-pub(crate) const FILE: &str = "multicast.json";
+pub(crate) const STATE_FILE: &str = "multicast.json";
 /// Interval of repairs, retries, traffic samples and writes of the file.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a restarted agent collects reports and announcements before it replaces the rules. The
@@ -47,7 +47,7 @@ struct SavedState {
 pub(crate) fn run(shared: &Shared, wakeup: &UnixStream) {
     loop {
         let Err(error) = Engine::open(shared).and_then(|it| it.run(wakeup));
-        lock(&shared.report).error = Some(format!("{error:#}"));
+        lock(&shared.outputs).error = Some(format!("{error:#}"));
         std::thread::sleep(MAINTENANCE_INTERVAL);
     }
 }
@@ -59,7 +59,7 @@ struct Engine<'a> {
     meter: TrafficMeter,
     pods: Vec<LocalPod>,
     memberships: Memberships,
-    needs_update: bool,
+    are_rules_stale: bool,
     needs_save: bool,
     /// Whether the rules that capture reports may have been missing since the last query.
     may_have_missed_reports: bool,
@@ -71,13 +71,13 @@ impl<'a> Engine<'a> {
     fn open(shared: &'a Shared) -> Result<Self> {
         let (tables, snooper) = (Tables::open(shared.config.direct_routing)?, Snooper::open()?);
         let saved = files::read_json_or_none(
-            &shared.config.run_dir.join(FILE),
+            &shared.config.run_dir.join(STATE_FILE),
             "multicast memberships are learned again",
         );
         let SavedState { memberships, updates } = saved.unwrap_or_default();
-        shared.update_inputs(|inputs| {
+        shared.update_peers(|known| {
             for (node, update) in updates {
-                inputs.updates.entry(node).or_insert(update);
+                known.updates.entry(node).or_insert(update);
             }
         });
         let (now, pods) = (Instant::now(), local_pods(shared));
@@ -89,7 +89,7 @@ impl<'a> Engine<'a> {
             meter: TrafficMeter::default(),
             pods,
             memberships,
-            needs_update: true,
+            are_rules_stale: true,
             needs_save: false,
             may_have_missed_reports: true,
             query_at: now,
@@ -99,27 +99,29 @@ impl<'a> Engine<'a> {
     fn run(mut self, wakeup: &UnixStream) -> Result<Infallible> {
         let mut maintain_at = Instant::now();
         loop {
-            let update_at = if self.needs_update { self.update_not_before } else { maintain_at };
+            let update_at = if self.are_rules_stale { self.update_not_before } else { maintain_at };
             let mut fds =
                 [wakeup.as_fd(), self.snooper.fd()].map(|it| PollFd::new(it, PollFlags::POLLIN));
             thread::poll(&mut fds, update_at.min(maintain_at).min(self.query_at))?;
             if fds[0].any() == Some(true) {
                 thread::drain(wakeup);
                 self.refresh_pods();
-                self.needs_update = true;
+                self.are_rules_stale = true;
             }
             self.read_reports();
             let now = Instant::now();
             if now >= self.query_at {
-                self.memberships.values_mut().for_each(|it| self.needs_update |= it.record_query());
+                self.memberships
+                    .values_mut()
+                    .for_each(|it| self.are_rules_stale |= it.record_query());
                 self.pods.iter().for_each(|it| self.snooper.send_queries(it));
                 self.query_at = now + QUERY_INTERVAL;
             }
-            if self.needs_update && now >= self.update_not_before {
+            if self.are_rules_stale && now >= self.update_not_before {
                 self.update_rules();
             }
             if now >= maintain_at {
-                self.check_tables_and_report();
+                self.check_tables_and_limits();
                 self.save_state();
                 maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
             }
@@ -141,7 +143,7 @@ impl<'a> Engine<'a> {
     fn read_reports(&mut self) {
         for (veth, records) in self.snooper.read_reports() {
             let Some(groups) = self.memberships.get_mut(&veth) else { continue };
-            records.into_iter().for_each(|it| self.needs_update |= groups.apply_record(it));
+            records.into_iter().for_each(|it| self.are_rules_stale |= groups.apply_record(it));
         }
     }
 
@@ -149,15 +151,15 @@ impl<'a> Engine<'a> {
     fn update_rules(&mut self) {
         let (shared, ledger, cpu_time) =
             (self.shared, self.shared.consensus.ledger(), thread::cpu_time());
-        let inputs = lock(&shared.inputs).clone();
-        let peers = BTreeMap::from_iter(inputs.updates.iter().filter_map(|(&node, update)| {
+        let known = lock(&shared.peers).clone();
+        let peers = BTreeMap::from_iter(known.updates.iter().filter_map(|(&node, update)| {
             let blocks = ledger.blocks_of(node).map(|it| it.prefix).collect();
             Some((
                 node,
                 Peer {
                     announcement: update.announcement.as_ref()?,
                     blocks,
-                    has_failed: inputs.failed.contains(&node),
+                    has_failed: known.failed.contains(&node),
                 },
             ))
         }));
@@ -167,21 +169,21 @@ impl<'a> Engine<'a> {
             pods: &self.pods,
             memberships: &self.memberships,
             peers,
-            detours: &inputs.detours,
+            detours: &known.detours,
         };
         let (plan, families) =
             (planner.plan(), Vec::from_iter(ledger.ranges().iter().map(Family::of_net)));
         // The first attempt fails if another program has just changed the table.
         let mut write = || self.tables.write(&families, &plan, &self.pods);
         let result = write().or_else(|_| write());
-        (self.needs_update, self.needs_save) = (result.is_err(), true);
-        let mut report = lock(&shared.report);
-        report.error = result.err().map(|it| format!("cannot install the nftables rules: {it}"));
-        if report.error.is_some() {
+        (self.are_rules_stale, self.needs_save) = (result.is_err(), true);
+        let mut outputs = lock(&shared.outputs);
+        outputs.error = result.err().map(|it| format!("cannot install the nftables rules: {it}"));
+        if outputs.error.is_some() {
             self.update_not_before = Instant::now() + MAINTENANCE_INTERVAL;
             return;
         }
-        report.plan = Some(plan);
+        outputs.plan = Some(plan);
         let announcement = Some(planner.announcement(shared.ipam.own_addresses()));
         shared.announcement.send_if_modified(|it| std::mem::replace(it, announcement) != *it);
         if std::mem::take(&mut self.may_have_missed_reports) {
@@ -191,16 +193,16 @@ impl<'a> Engine<'a> {
         self.update_not_before = Instant::now() + cooldown.max(MIN_UPDATE_COOLDOWN);
     }
 
-    fn check_tables_and_report(&mut self) {
+    fn check_tables_and_limits(&mut self) {
         if self.tables.detect_damage() {
-            (self.needs_update, self.may_have_missed_reports) = (true, true);
+            (self.are_rules_stale, self.may_have_missed_reports) = (true, true);
         }
         let flows = self.meter.sample_flows(self.tables.read_sent_bytes(), Instant::now());
         let limit_of = |pod: &LocalPod| {
             self.memberships.get(&pod.veth)?.exceeded_limit().map(|it| (pod.clone(), it.clone()))
         };
-        let mut report = lock(&self.shared.report);
-        (report.flows, report.limited_pods) =
+        let mut outputs = lock(&self.shared.outputs);
+        (outputs.flows, outputs.limited_pods) =
             (flows, self.pods.iter().filter_map(limit_of).collect());
     }
 
@@ -208,7 +210,7 @@ impl<'a> Engine<'a> {
     fn save_state(&mut self) {
         if self.needs_save {
             let ledger = self.shared.consensus.ledger();
-            let updates = lock(&self.shared.inputs)
+            let updates = lock(&self.shared.peers)
                 .updates
                 .clone()
                 .into_iter()
@@ -216,7 +218,7 @@ impl<'a> Engine<'a> {
                 .collect();
             let state = SavedState { memberships: self.memberships.clone(), updates };
             self.needs_save =
-                files::replace_json(&self.shared.config.run_dir.join(FILE), &state).is_err();
+                files::replace_json(&self.shared.config.run_dir.join(STATE_FILE), &state).is_err();
         }
     }
 }

@@ -62,10 +62,9 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         }
         for ((node, _), task) in outdated {
             task.abort();
-            lock(&shared.report).uninformed_peers.remove(&node);
+            lock(&shared.outputs).uninformed_peers.remove(&node);
             if ledger.member(node).is_none() && !view.is_alive(node) {
-                shared
-                    .update_inputs(|it| drop((it.updates.remove(&node), it.failed.remove(&node))));
+                shared.update_peers(|it| drop((it.updates.remove(&node), it.failed.remove(&node))));
             }
         }
         while tasks.try_join_next().is_some() {}
@@ -116,18 +115,19 @@ async fn send_until_acknowledged(
             Ok(_) => break,
             Err(_) if start.elapsed() < REJECTION_GRACE_PERIOD => {}
             Err(error) => {
-                // Its multicast is off, so its last announcement is obsolete.
-                if lock(&shared.report).uninformed_peers.insert(node)
+                lock(&shared.outputs).uninformed_peers.insert(node);
+                // A node that has turned multicast off rejects the message.
+                if lock(&shared.peers).updates.contains_key(&node)
                     && matches!(error, CallError::Rejected(_))
                 {
-                    shared.update_inputs(|it| drop(it.updates.remove(&node)));
+                    shared.update_peers(|it| drop(it.updates.remove(&node)));
                 }
             }
         }
         sleep(delay).await;
         delay = MAX_RETRY_DELAY.min(2 * delay);
     }
-    lock(&shared.report).uninformed_peers.remove(&node);
+    lock(&shared.outputs).uninformed_peers.remove(&node);
 }
 
 /// Finds out whether a node whose agent is down still runs its pods.
@@ -135,7 +135,7 @@ async fn probe_kernel(shared: Arc<Shared>, node: NodeId) {
     let mut lost_probes = 0_u32;
     loop {
         sleep(KERNEL_PROBE_INTERVAL).await;
-        let update = lock(&shared.inputs).updates.get(&node).cloned();
+        let update = lock(&shared.peers).updates.get(&node).cloned();
         let Some(address) =
             update.and_then(|it| it.announcement.as_ref()?.overlay.first().copied())
         else {
@@ -157,8 +157,8 @@ async fn probe_kernel(shared: Arc<Shared>, node: NodeId) {
 }
 
 fn set_failed(shared: &Shared, node: NodeId, has_failed: bool) {
-    if lock(&shared.inputs).failed.contains(&node) != has_failed {
-        shared.update_inputs(|it| {
+    if lock(&shared.peers).failed.contains(&node) != has_failed {
+        shared.update_peers(|it| {
             it.failed.remove(&node);
             it.failed.extend(has_failed.then_some(node));
         });
@@ -166,19 +166,19 @@ fn set_failed(shared: &Shared, node: NodeId, has_failed: bool) {
 }
 
 /// The mesh service that receives announcements.
-pub(crate) struct Receiver(pub Arc<Shared>);
+pub(crate) struct AnnouncementService(pub Arc<Shared>);
 
-impl Service for Receiver {
+impl Service for AnnouncementService {
     fn handle(&self, from: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         Box::pin(async move {
             let update: MulticastUpdate = frame.decode()?;
-            self.0.update_inputs(|inputs| {
+            self.0.update_peers(|known| {
                 // A call that has timed out may arrive after its successor.
-                let is_outdated = inputs.updates.get(&from).is_some_and(|it| {
+                let is_outdated = known.updates.get(&from).is_some_and(|it| {
                     it.session == update.session && it.sequence > update.sequence
                 });
                 if update.announcement.is_some() && !is_outdated {
-                    inputs.updates.insert(from, Arc::new(update));
+                    known.updates.insert(from, Arc::new(update));
                 }
             });
             Ok(Some(Frame::new(&Ack)?))

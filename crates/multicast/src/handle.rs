@@ -67,12 +67,12 @@ impl Multicast {
             mesh,
             consensus,
             ipam,
-            inputs: Mutex::default(),
-            report: Mutex::default(),
+            peers: Mutex::default(),
+            outputs: Mutex::default(),
             announcement: watch::Sender::default(),
             waker,
         });
-        let receiver: Arc<dyn Service> = Arc::new(exchange::Receiver(shared.clone()));
+        let receiver: Arc<dyn Service> = Arc::new(exchange::AnnouncementService(shared.clone()));
         shared.mesh.register(&[MulticastUpdate::KIND], &receiver);
         tasks.add(run(shared.clone(), wakeup, events));
         Ok(Some(Self(shared)))
@@ -81,13 +81,13 @@ impl Multicast {
     /// Takes the detours from the data plane's routes.
     pub fn set_routes(&self, routes: &Routes) {
         let detours = routes.peers.iter().filter_map(|(node, it)| Some((*node, it.relay?.node)));
-        self.0.update_inputs(|it| it.detours = detours.collect());
+        self.0.update_peers(|it| it.detours = detours.collect());
     }
 
     /// Returns the multicast section of `agent status`.
     pub fn status(&self) -> MulticastStatus {
-        let (report, mut status) = (lock(&self.0.report), MulticastStatus::default());
-        if let Some(plan) = &report.plan {
+        let (outputs, mut status) = (lock(&self.0.outputs), MulticastStatus::default());
+        if let Some(plan) = &outputs.plan {
             let keys = BTreeSet::from_iter(plan.forwarding.keys().chain(plan.member_nodes.keys()));
             status.group_count = keys.len();
             status.local_memberships = plan.forwarding.values().map(|it| it.always.len()).sum();
@@ -99,16 +99,16 @@ impl Multicast {
         }
         MulticastStatus {
             namespaces: self.0.config.multicast.to_string(),
-            limited_pods: report.limited_pods.len(),
+            limited_pods: outputs.limited_pods.len(),
             ..status
         }
     }
 
     /// Returns the members that get a sender's datagrams to a group, or why this node forwards none.
     pub fn find_members(&self, sender: IpAddr, group: IpAddr) -> Result<GroupStatus, String> {
-        let report = lock(&self.0.report);
-        report.error.clone().map_or(Ok(()), Err)?;
-        let plan = report.plan.as_ref().ok_or("the agent is still starting")?;
+        let outputs = lock(&self.0.outputs);
+        outputs.error.clone().map_or(Ok(()), Err)?;
+        let plan = outputs.plan.as_ref().ok_or("the agent is still starting")?;
         let domain = plan.senders.get(&sender).ok_or_else(|| {
             format!("{sender} is not a pod that MULTICAST={} covers", self.0.config.multicast)
         })?;
@@ -136,17 +136,31 @@ impl Multicast {
 
     /// Returns what the local pods have sent to groups in the last minute.
     pub fn flows(&self) -> Vec<Flow> {
-        lock(&self.0.report).flows.clone()
+        lock(&self.0.outputs).flows.clone()
+    }
+
+    /// Describes a running agent whose `MULTICAST` differs from this node's.
+    fn find_mismatch(&self) -> Option<String> {
+        let (own, view) = (self.0.config.multicast.to_string(), self.0.mesh.view());
+        lock(&self.0.peers).updates.iter().find_map(|(&node, update)| {
+            let other = &update.announcement.as_ref()?.setting;
+            (*other != own && view.is_alive(node)).then(|| {
+                format!("MULTICAST is `{own}` here, but `{other}` on {}", view.name_of(node))
+            })
+        })
     }
 
     /// Returns the current health conditions.
     pub fn conditions(&self) -> Vec<Condition> {
-        let (report, view) = (lock(&self.0.report), self.0.mesh.view());
-        let peers =
-            join_first(report.uninformed_peers.iter().map(|it| view.name_of(*it)), MAX_NAMED_ITEMS);
+        let mismatch = self.find_mismatch();
+        let (outputs, view) = (lock(&self.0.outputs), self.0.mesh.view());
+        let peers = join_first(
+            outputs.uninformed_peers.iter().map(|it| view.name_of(*it)),
+            MAX_NAMED_ITEMS,
+        );
         let rejection = (!peers.is_empty())
             .then(|| format!("cannot send the groups to {peers}, where MULTICAST may be off"));
-        let failure = report.error.clone().or(rejection).map(|why| {
+        let failure = outputs.error.clone().or(rejection).or(mismatch).map(|why| {
             Condition::new(
                 Health::Degraded,
                 Reason::MulticastFailed,
@@ -154,10 +168,10 @@ impl Multicast {
                 "see `agent explain MulticastFailed`",
             )
         });
-        let pods = report.limited_pods.iter().map(|(pod, why)| {
+        let pods = outputs.limited_pods.iter().map(|(pod, why)| {
             format!("{}/{} {why}", pod.namespace, pod.name).trim_start_matches('/').to_owned()
         });
-        let limit = (!report.limited_pods.is_empty())
+        let limit = (!outputs.limited_pods.is_empty())
             .then(|| limit_condition(join_first(pods, MAX_NAMED_ITEMS)));
         failure.into_iter().chain(limit).collect()
     }
@@ -185,7 +199,7 @@ async fn run(shared: Arc<Shared>, wakeup: UnixStream, events: Option<Emitter>) {
         }
     };
     let problems = || {
-        let pods = lock(&shared.report)
+        let pods = lock(&shared.outputs)
             .limited_pods
             .clone()
             .into_iter()
@@ -220,7 +234,7 @@ fn pod_reference(pod: &LocalPod) -> ObjectReference {
 
 /// Removes the multicast rules and the saved memberships. Returns whether there were rules.
 pub fn remove(config: &Config) -> Result<bool> {
-    let _ = std::fs::remove_file(config.run_dir.join(engine::FILE));
+    let _ = std::fs::remove_file(config.run_dir.join(engine::STATE_FILE));
     let mut had_rules = false;
     for family in Family::ALL {
         had_rules |= Table::open(family.af_number(), TABLE, Vec::new())?

@@ -9,7 +9,7 @@ use weft_netlink::socket::NetlinkError;
 use weft_proto::Family;
 
 use crate::plan::{LocalPod, Plan};
-use crate::rules::{RuleBuilder, SENT, TABLE, elements, set_specs};
+use crate::rules::{RuleBuilder, SENT_BYTES, TABLE, elements, set_specs};
 
 struct FamilyTable {
     family: Family,
@@ -81,6 +81,6 @@ impl Tables {
     /// Returns the keys and byte counters of the sets `sent`.
     pub(crate) fn read_sent_bytes(&mut self) -> Vec<(Vec<u8>, u64)> {
         let written = self.families.iter_mut().filter(|it| it.elements.is_some());
-        written.flat_map(|it| it.table.read_byte_counters(SENT).unwrap_or_default()).collect()
+        written.flat_map(|it| it.table.read_byte_counters(SENT_BYTES).unwrap_or_default()).collect()
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::packets::{GroupRecord, RecordKind};
 
 pub(crate) const QUERY_INTERVAL: Duration = Duration::from_secs(10);
-/// A membership ends after this many unanswered queries. A paused agent therefore ends none.
+/// A membership ends after this many unanswered queries. A timeout would expire while the agent is paused.
 const MAX_MISSED_QUERIES: u8 = 3;
 const MAX_GROUPS: usize = 256;
 /// Maximum number of joins between two queries. A rejected join is repeated in response to the next.

@@ -45,9 +45,9 @@ pub(crate) type GroupKey = (IpAddr, usize);
 /// The addresses along whose routes a datagram is copied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NextHops {
-    /// These get every datagram, except their own.
+    /// The local members or, on a relay, the nodes behind it. They get all datagrams but their own.
     pub always: BTreeSet<IpAddr>,
-    /// These get only the datagrams of local pods.
+    /// The other nodes with members. They get only the datagrams of local pods.
     pub if_local_sender: BTreeSet<IpAddr>,
 }
 
@@ -146,8 +146,12 @@ impl Planner<'_> {
 
     /// Returns what this node tells the others.
     pub(crate) fn announcement(&self, overlay: Vec<IpAddr>) -> MulticastAnnouncement {
-        let mut announcement =
-            MulticastAnnouncement { overlay, detours: self.detours.clone(), ..Default::default() };
+        let mut announcement = MulticastAnnouncement {
+            overlay,
+            detours: self.detours.clone(),
+            setting: self.domains.to_string(),
+            ..Default::default()
+        };
         for pod in self.pods {
             let namespace = announcement.namespaces.entry(pod.namespace.clone()).or_default();
             namespace.pods.extend(&pod.addresses);

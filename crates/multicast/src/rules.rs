@@ -1,10 +1,10 @@
 //! The rules and sets of the tables `ip` and `ip6 weft-multicast`.
 //!
 //! ```text
-//! early:  on a detour? ─► relay-N ─► copies for the nodes behind this relay
-//!         IGMP or MLD from a pod ─► NFLOG;  link-local source ─► the pod's address
+//! early ─► unverified:  on a detour? ─► relay-N ─► copies for the nodes behind this relay
+//!                       IGMP or MLD from a pod ─► NFLOG;  link-local source ─► the pod's address
 //! (anti-spoofing in `inet weft`, and fragment reassembly)
-//! late:   UDP ─► look up the sender's domain ─► groups ─► groups.PART ─► groups.DOMAIN-GROUP: copies
+//! late ─► datagrams:    groups ─► groups.PART ─► groups.DOMAIN-GROUP ─► copies
 //! ```
 
 use std::collections::BTreeSet;
@@ -30,7 +30,7 @@ const SENDERS: &str = "senders";
 const PODS: &str = "pods";
 const REPORT_RATES: &str = "report-rates";
 /// Counts the datagrams of local pods by sender, group and port.
-pub(crate) const SENT: &str = "sent";
+pub(crate) const SENT_BYTES: &str = "sent";
 const DYNAMIC_SET_CAPACITY: u32 = 4096;
 const DYNAMIC_ELEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,7 +51,7 @@ pub(crate) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(SENDERS, &[ip], &[CLASSID]),
         SetSpec::new(PODS, &[IFNAME], &[ip]),
         dynamic(REPORT_RATES, &[IFNAME]),
-        dynamic(SENT, &[ip, ip, PORT]),
+        dynamic(SENT_BYTES, &[ip, ip, PORT]),
     ]
 }
 
@@ -100,7 +100,7 @@ impl RuleBuilder<'_> {
                 AFTER_REASSEMBLY,
                 self.look_up_domain(from_cluster.l4proto(IPPROTO_UDP)).goto("datagrams"),
             ),
-            ChainSpec::new("unverified", self.early_rules()),
+            ChainSpec::new("unverified", self.unverified_rules()),
             ChainSpec::new(
                 "datagrams",
                 [self.count_datagram(), rule().jump("groups"), drop_packet(rule())],
@@ -128,7 +128,7 @@ impl RuleBuilder<'_> {
             .store_priority()
     }
 
-    fn early_rules(&self) -> Vec<Rule> {
+    fn unverified_rules(&self) -> Vec<Rule> {
         let protocol = if self.family.is_ipv6() { IPPROTO_ICMPV6 } else { IPPROTO_IGMP };
         let report = rule().iif_group(POD_GROUP).l4proto(protocol).load_iif(REG);
         let mut rules = vec![
@@ -158,7 +158,7 @@ impl RuleBuilder<'_> {
             .load_address(true, family, REG)
             .load_address(false, family, REG + words)
             .load_dport(REG + 2 * words)
-            .count_per_key(SENT, REG)
+            .count_per_key(SENT_BYTES, REG)
     }
 
     /// Adds the chain `name`, which finds a datagram's group in `table`, and the chains below it.
@@ -184,7 +184,7 @@ impl RuleBuilder<'_> {
     }
 
     fn copy_rules(&self, NextHops { always, if_local_sender }: &NextHops) -> Vec<Rule> {
-        // `dup` decrements the TTL without checking it, so the copies get 255.
+        // `dup` decrements the TTL without checking it, so 0 wraps to 255.
         let mut rules = vec![rule().set_priority(0).set_ttl_of_copies(self.family, 0)];
         rules.extend(
             always.iter().map(|it: &IpAddr| rule().not_source((*it).into()).duplicate_to(*it)),

@@ -19,7 +19,7 @@ use crate::plan::{LocalPod, Plan};
 
 /// What the engine knows about the other nodes.
 #[derive(Clone, Default)]
-pub(crate) struct Inputs {
+pub(crate) struct PeerState {
     pub updates: BTreeMap<NodeId, Arc<MulticastUpdate>>,
     /// The nodes on which neither the agent nor the kernel responds.
     pub failed: BTreeSet<NodeId>,
@@ -29,7 +29,7 @@ pub(crate) struct Inputs {
 
 /// The engine's results, for status and diagnostics.
 #[derive(Default)]
-pub(crate) struct Report {
+pub(crate) struct Outputs {
     /// The plan that is in the kernel. `None` until the first write.
     pub plan: Option<Plan>,
     pub error: Option<String>,
@@ -45,17 +45,17 @@ pub(crate) struct Shared {
     pub mesh: MeshHandle,
     pub consensus: ConsensusHandle,
     pub ipam: Arc<IpamService>,
-    pub inputs: Mutex<Inputs>,
-    pub report: Mutex<Report>,
+    pub peers: Mutex<PeerState>,
+    pub outputs: Mutex<Outputs>,
     /// `None` until the first write.
     pub announcement: watch::Sender<Option<MulticastAnnouncement>>,
     pub waker: UnixStream,
 }
 
 impl Shared {
-    /// Changes the inputs, and makes the engine read them, the leases and the ledger again.
-    pub(crate) fn update_inputs(&self, change: impl FnOnce(&mut Inputs)) {
-        change(&mut lock(&self.inputs));
+    /// Changes the peers' state, and makes the engine read it, the leases and the ledger again.
+    pub(crate) fn update_peers(&self, change: impl FnOnce(&mut PeerState)) {
+        change(&mut lock(&self.peers));
         thread::wake(&self.waker);
     }
 }

@@ -73,8 +73,6 @@ macro_rules! reasons {
 reasons! {
     // In the order in which they must be fixed.
     Cause {
-        MulticastFailed,
-        MulticastLimit,
         NoUnderlay [KeepsOut],
         RunDirRemoved,
         StateDirUnwritable,
@@ -132,6 +130,8 @@ reasons! {
         MtuDiffers,
         MtuTooLarge,
         MtuTooSmall,
+        MulticastFailed,
+        MulticastLimit,
         NetworkUnavailable,
         NodeAddress,
         NodeGone,

@@ -27,6 +27,8 @@ pub struct MulticastAnnouncement {
     pub namespaces: BTreeMap<String, MulticastNamespace>,
     /// Maps each node that the sender reaches by a detour to its relay.
     pub detours: BTreeMap<NodeId, NodeId>,
+    /// The node's value of `MULTICAST`.
+    pub setting: String,
 }
 
 /// The pods of one namespace on one node.

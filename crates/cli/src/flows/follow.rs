@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const TRUNCATION_NOTE: &str = "there are too many flows, so some are missing: narrow the filters";
 
 /// Runs until stdout is closed or, with `--until-eof`, stdin. A failed poll ends the command only if
-/// it is the first one, so that the command outlasts a restart of the agent.
+/// it is the first one, so that the command outlasts a daemon that is busy or restarts in place.
 pub(super) fn follow(client: &Client, args: &FlowsArgs) -> anyhow::Result<()> {
     let mut found = fetch(client, args)?;
     let (stop_tx, stop_rx) = mpsc::channel();

@@ -57,6 +57,9 @@ pub(super) fn verdict_of(flow: &Flow) -> Option<Verdict> {
         Some(Verdict::Unanswered)
     } else {
         // A flow that is unanswered but not failing is one-way UDP.
-        (flow.answered || flow.unanswered > 0).then_some(Verdict::Allowed)
+        (flow.answered
+            || flow.unanswered > 0
+            || flow.to.address.is_some_and(|it| it.is_multicast()))
+        .then_some(Verdict::Allowed)
     }
 }

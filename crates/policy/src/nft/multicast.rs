@@ -29,7 +29,7 @@ pub(crate) fn with_multicast_chain(mut edit: Edit, observed: &Observed, is_enabl
         None if is_enabled => edit.new_chains.extend([(name, desired)]),
         Some(_) if !is_enabled => edit.old_chains.extend([name]),
         Some(found) if found.rules != desired.chain().rules => {
-            edit.rewrite.extend([(name, desired)])
+            edit.rewrite.extend([(name, desired)]);
         }
         _ => {}
     }

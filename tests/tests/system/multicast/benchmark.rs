@@ -84,7 +84,7 @@ fn cpu_time_per_delivered_datagram() -> Result {
             node.exec(&["nft", "table ip filter { chain forward { type filter hook forward priority 0; ct state established accept; }; }"])?;
         }
     }
-    for members in [2, 50] {
+    for members in [2, 10, 25, 50] {
         let [a, b, c] = pods.each_ref().map(|all| {
             all[..=members]
                 .iter()

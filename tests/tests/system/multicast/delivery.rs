@@ -31,6 +31,8 @@ fn fifty_members_get_each_datagram_once_and_other_nodes_and_pods_get_none() -> R
         let text = counter?()?;
         ensure!(text.contains(&format!("packets {count} ")), "expected {count}: {text}");
     }
+    // weave#3601
+    sender.deliver(&members, 20, 30_000)?;
     members.iter().try_for_each(GroupSocket::ensure_silent)
 }
 
@@ -42,6 +44,7 @@ fn verify_with(name: &str, value: &str) -> Result {
     wait_healthy(cluster.nodes())
 }
 
+/// One member is on the sender's node (ovn-kubernetes#4457), and policy is off (antrea#3808).
 #[test]
 fn every_size_arrives_from_the_senders_address() -> Result {
     verify_with("FAST_PATH", "on")
@@ -59,7 +62,7 @@ fn groups_work_with_encryption() -> Result {
 }
 
 #[test]
-fn leaves_of_every_protocol_version_and_deleted_pods_stop_the_copies() -> Result {
+fn joins_and_leaves_need_no_query_and_a_deleted_pod_leaves() -> Result {
     let cluster = cluster(2).start()?;
     let pods = cluster.add_pods_on(&[1, 2, 2])?;
     pods[2].netns().exec(&[
@@ -68,6 +71,13 @@ fn leaves_of_every_protocol_version_and_deleted_pods_stop_the_copies() -> Result
         "net.ipv4.conf.eth0.force_igmp_version=2",
         "net.ipv6.conf.eth0.force_mld_version=1",
     ])?;
+    // Joins before the first rules would need a query.
+    verify_all_groups(&pods)?;
+    cluster.nodes().iter().try_for_each(|it| wait_copy_rules(it, 0).map(drop))?;
+    for pod in &pods {
+        pod.netns().exec(&["nft", "table inet deaf { chain in { type filter hook input priority 0; meta l4proto { 2, 58 } drop; }; }"])?;
+    }
+    // Each group is joined again after all its members have left (antrea#7140).
     for group in &GROUPS[..2] {
         let (sender, mut members) =
             (GroupSocket::open(&pods[0].netns(), group)?, join_all(&pods[1..], group)?);
@@ -78,8 +88,11 @@ fn leaves_of_every_protocol_version_and_deleted_pods_stop_the_copies() -> Result
         members.pop();
         wait_copy_rules(cluster.node(1), 0)?;
     }
-    let _member = GroupSocket::join(&pods[1].netns(), GROUPS[0])?;
+    // An IGMPv1 member (antrea#3185), and a sender that starts later (ovn-kubernetes#953).
+    pods[1].netns().exec(&["sysctl", "-w", "net.ipv4.conf.eth0.force_igmp_version=1"])?;
+    let members = join_all(&pods[1..2], GROUPS[0])?;
     wait_copy_rules(cluster.node(1), 1)?;
+    GroupSocket::open(&cluster.node(1).add_pod()?.netns(), GROUPS[0])?.wait_reaches(&members)?;
     pods[1].detach()?;
     wait_copy_rules(cluster.node(1), 0).map(drop)
 }

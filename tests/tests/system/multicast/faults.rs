@@ -3,10 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
+use weft_proto::api::Reason;
+use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition};
 use weft_tests::previous_cni::PreviousCni;
 use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
-use super::sockets::{GROUPS, GroupSocket, cluster, join_all, verify_all_groups, wait_copy_rules};
+use super::sockets::{
+    GROUPS, GroupSocket, cluster, join_all, verify_all_groups, wait_copy_rules,
+    wait_copy_rules_within,
+};
 use crate::detours::{drop_between, wait_detour};
 use crate::takeover_obstacles::{notes, set_env, take_over, unmigrated_node};
 
@@ -16,6 +21,7 @@ fn restart_with(cluster: &mut Cluster, number: usize, value: &str) -> Result {
     node.restart().map(drop)
 }
 
+/// openshift/origin#23537, antrea#8270
 #[test]
 fn datagrams_keep_flowing_while_agents_are_down_and_restart() -> Result {
     let mut cluster = cluster(3).start()?;
@@ -53,11 +59,12 @@ fn datagrams_keep_flowing_while_agents_are_down_and_restart() -> Result {
 
     wait_copy_rules(cluster.node(1), 4)?;
     cluster.node(3).cut()?;
-    wait_copy_rules(cluster.node(1), 3)?;
+    wait_copy_rules_within(cluster.node(1), 3, CONDITION_TIMEOUT)?;
     cluster.node(3).heal()?;
     all[0].wait_reaches(&all[1..]).map(drop)
 }
 
+/// antrea#3184
 #[test]
 fn queries_find_older_members_and_rules_are_repaired_and_removed() -> Result {
     let mut cluster = cluster(2).env("MULTICAST", "off").start()?;
@@ -77,6 +84,12 @@ fn queries_find_older_members_and_rules_are_repaired_and_removed() -> Result {
     cluster.node(2).exec(&["nft", "flush ruleset"])?;
     wait_copy_rules(cluster.node(2), 4)?;
     wait_delivery()?;
+    restart_with(&mut cluster, 2, "other")?;
+    ensure!(
+        wait_condition(cluster.node(1), &Reason::MulticastFailed)?
+            .message
+            .contains("`other` on n2")
+    );
     restart_with(&mut cluster, 2, "off")?;
     ensure!(!cluster.node(2).exec(&["nft", "list ruleset"])?.contains("multicast"));
     Ok(())
@@ -101,6 +114,7 @@ fn two_detours_through_one_relay_deliver_each_datagram_once() -> Result {
     verify_all_groups(&pods)
 }
 
+/// This is also a cluster of one node (openshift/origin#13768).
 #[test]
 fn the_pods_of_weave_net_keep_their_groups() -> Result {
     let (mut cluster, old) = unmigrated_node(PreviousCni::Weave)?;

@@ -64,9 +64,10 @@ fn groups_cross_only_the_namespaces_that_are_listed_together() -> Result {
     Ok(())
 }
 
+/// weave#2689
 #[test]
 fn policy_applies_to_the_sender_and_to_each_member() -> Result {
-    let (lab, pods) = start(&[
+    let (mut lab, pods) = start(&[
         ("a", "feed", 1),
         ("a", "open1", 1),
         ("a", "open2", 2),
@@ -94,6 +95,8 @@ fn policy_applies_to_the_sender_and_to_each_member() -> Result {
     ] {
         lab.api.put(&objects::network_policy("a", name, spec))?;
     }
+    lab.converge()?;
+    lab.cluster.node_mut(2).restart()?;
     lab.converge()?;
     for all in &groups {
         for len in [100, 5000] {

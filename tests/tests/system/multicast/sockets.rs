@@ -54,7 +54,13 @@ impl GroupSocket {
 
     /// Sends a datagram, and returns its payload.
     pub(super) fn send(&self, len: usize) -> Result<Vec<u8>> {
-        let payload = NEXT_DATAGRAM.fetch_add(1, Ordering::Relaxed).to_be_bytes().repeat(len / 4);
+        let payload = NEXT_DATAGRAM
+            .fetch_add(1, Ordering::Relaxed)
+            .to_be_bytes()
+            .into_iter()
+            .cycle()
+            .take(len)
+            .collect::<Vec<_>>();
         self.socket.send_to(&payload, self.group)?;
         Ok(payload)
     }
@@ -126,7 +132,7 @@ pub(super) fn verify_all_groups(pods: &[Pod]) -> Result {
         let all = join_all(pods, group)?;
         all[0].wait_reaches(&all[1..])?;
         let largest_unfragmented = pods[0].mtu()? - if all[0].group.is_ipv6() { 48 } else { 28 };
-        for len in [4, largest_unfragmented, largest_unfragmented + 4, 60_000] {
+        for len in [4, largest_unfragmented, largest_unfragmented + 1, 60_000] {
             let source = all[0].deliver(&all[1..], 3, len)?;
             ensure!(pods[0].result.addresses().iter().any(|it| it.addr() == source), "{source}");
         }
@@ -136,8 +142,17 @@ pub(super) fn verify_all_groups(pods: &[Pod]) -> Result {
 }
 
 /// Waits until a node's kernel has this many rules that copy datagrams.
+/// The timeout is shorter than that of a membership, so a missed leave fails.
 pub(super) fn wait_copy_rules(node: &Node, count: usize) -> Result<Duration> {
-    wait_until(&format!("{count} dup rules on {}", node.plan.name), 2 * WAIT_TIMEOUT, || {
+    wait_copy_rules_within(node, count, WAIT_TIMEOUT)
+}
+
+pub(super) fn wait_copy_rules_within(
+    node: &Node,
+    count: usize,
+    timeout: Duration,
+) -> Result<Duration> {
+    wait_until(&format!("{count} dup rules on {}", node.plan.name), timeout, || {
         let found = node.exec(&["nft", "list ruleset"])?.matches("dup to").count();
         ensure!(found == count, "there are {found}");
         Ok(true)
