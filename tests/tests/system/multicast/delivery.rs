@@ -32,7 +32,7 @@ fn fifty_members_get_each_datagram_once_and_other_nodes_and_pods_get_none() -> R
         ensure!(text.contains(&format!("packets {count} ")), "expected {count}: {text}");
     }
     // weave#3601
-    sender.deliver(&members, 20, 30_000)?;
+    sender.deliver(&members, 40, 10_000)?;
     members.iter().try_for_each(GroupSocket::ensure_silent)
 }
 
