@@ -15,7 +15,8 @@ SECTIONS {
         *(.text.*regex* .text.*aho_corasick* .text.*jsonpath_rust* .text.*4pest* .text.*pest..*)
         /* Commands, migration and diagnostics */
         *(.text.*weft_lab*)
-        *(.text.*weft_cli*)
+        *(.text.*weft_cli* .text.*clap_complete* .text.*13help_template*)
+        *(.text.*weft_policy*7explain* .text.*weft_policy*3dns* .text.*weft_policy*8resolved*)
         *(.text.*flate2* .text.*miniz_oxide*)
         *(.text.*weft_takeover*)
         *(.text.*weft_diagnose*)
@@ -37,6 +38,14 @@ SECTIONS {
         *libweft_cli*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_takeover*.rlib:*(.text.*serde* .text.*4sort*)
         *libweft_diagnose*.rlib:*(.text.*serde* .text.*4sort*)
+        *libweft_multicast*.rlib:*(.text.*5btree*)
+        *libweft_balancer*.rlib:*(.text.*5btree*)
+        *libweft_workloads*.rlib:*(.text.*5btree*)
+        *libweft_services*.rlib:*(.text.*5btree*)
+        *libweft_map*.rlib:*(.text.*5btree*)
+        *libweft_dns*.rlib:*(.text.*5btree*)
+        /* Removal from B-trees with more than one node */
+        *(.text.*BalancingContext*)
         /* Sorting of long slices */
         *(.text.*quicksort* .text.*heapsort* .text.*5drift* .text.*median3_rec* .text.*6stable5merge*)
     }
