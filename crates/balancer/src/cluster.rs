@@ -15,7 +15,7 @@ use weft_proto::id::NodeId;
 use weft_proto::names::fnv64;
 
 /// How long an agent must be up or down before that has any effect. A restart takes less.
-const SETTLING_PERIOD: Duration = Duration::from_secs(20);
+pub(crate) const SETTLING_PERIOD: Duration = Duration::from_secs(20);
 
 /// The state of a member's agent, as the mesh sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

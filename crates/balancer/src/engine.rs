@@ -19,7 +19,7 @@ use crate::allocate::{allocate, is_managed};
 use crate::api::writer::{NewStatus, Writes, service_update};
 use crate::cache::{Cache, Snapshot};
 use crate::cluster::ClusterView;
-use crate::nft::{Frontends, RuleInputs, TableWriter, shared_elements};
+use crate::nft::{Frontends, PreviousRules, RuleInputs, TableWriter, shared_elements};
 use crate::plan::Context;
 use crate::plan::addresses::{VirtualIps, collect_virtual_ips, layer2_requests};
 use crate::plan::egress::{Attachment, EgressPlan, plan_egress};
@@ -143,6 +143,8 @@ pub(crate) struct Engine {
     /// When the cache file may be used, if there is one.
     use_cache_at: Option<Instant>,
     tables: [TableWriter; 2],
+    /// `None` once this run has begun to write its own rules.
+    previous_rules: Option<PreviousRules>,
     kernel_error: Option<NetlinkError>,
     services: BTreeMap<String, Vec<ServiceAddress>>,
     service_writes: Writes,
@@ -184,6 +186,7 @@ impl Engine {
             cache,
             use_cache_at,
             tables: [TableWriter::open(Family::V4, me)?, TableWriter::open(Family::V6, me)?],
+            previous_rules: Some(PreviousRules::read()?),
             kernel_error: None,
             services: BTreeMap::new(),
             service_writes: Writes::new(),
@@ -201,7 +204,9 @@ impl Engine {
             let queued = (0..queue.len()).map_while(|_| queue.try_recv().ok());
             [first].into_iter().chain(queued).for_each(|input| self.inputs.apply(input));
             let store = &mut self.inputs.store;
-            self.tables.iter_mut().for_each(|table| store.changes.other |= table.is_damaged());
+            if self.tables.each_mut().map(TableWriter::is_damaged).contains(&true) {
+                (store.changes.other, self.previous_rules) = (true, None);
+            }
             let has_state = store.watches.is_complete()
                 || self.use_cache_at.is_some_and(|at| Instant::now() >= at);
             if has_state && store.changes != Changes::default() {
@@ -308,8 +313,12 @@ impl Engine {
         let virtual_ips = collect_virtual_ips(context, self.services.values().flatten());
         let mut egress =
             plan_egress(context, &virtual_ips, &self.inputs.attachments, &mut problems);
-        let results =
-            self.tables.each_mut().map(|table| write_table(table, context, &virtual_ips, &egress));
+        self.previous_rules
+            .take_if(|it| !it.are_needed(context.cluster, self.services.values().flatten()));
+        let results = self.tables.each_mut().map(|table| match self.previous_rules {
+            Some(_) => Ok(()),
+            None => write_table(table, context, &virtual_ips, &egress),
+        });
         // A single error is usually a concurrent change, which the next attempt repairs.
         let failures = self
             .tables
@@ -334,7 +343,7 @@ impl Engine {
         let announced = Vec::from_iter(established.map(|(_, routes)| routes));
         let is_complete = self.inputs.store.watches.is_complete();
         *lock(&self.outputs.status) = LoadBalancerStatus {
-            synced: is_complete && self.kernel_error.is_none(),
+            synced: is_complete && self.previous_rules.is_none() && self.kernel_error.is_none(),
             addresses: describe_addresses(context, &virtual_ips, &announced),
             pools: describe_pools(context, &virtual_ips),
             acquisitions: context.lan.report.acquisitions,
@@ -362,8 +371,9 @@ impl Engine {
     fn maintain(&mut self) {
         let sessions = self.outputs.speaker.status().into_iter();
         let established = Vec::from_iter(sessions.filter(|it| it.is_established).map(|it| it.name));
-        self.inputs.store.changes.other |=
-            self.kernel_error.is_some() || established != self.established_routers;
+        self.inputs.store.changes.other |= self.kernel_error.is_some()
+            || self.previous_rules.is_some()
+            || established != self.established_routers;
         self.established_routers = established;
         let cleanup = self.tables.iter_mut().try_for_each(TableWriter::delete_stale_flows);
         if self.cache.is_write_due() {

@@ -92,7 +92,7 @@ pub(super) fn node_number(node: NodeKey) -> u32 {
     (node.score(0) >> 33) as u32
 }
 
-fn encode_node(node: NodeKey) -> [u8; 4] {
+pub(super) fn encode_node(node: NodeKey) -> [u8; 4] {
     node_number(node).to_ne_bytes()
 }
 

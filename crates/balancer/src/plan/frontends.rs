@@ -55,13 +55,22 @@ pub(crate) struct ServiceAddress {
     pub prefers_other_node: bool,
     /// Why the service proxy forwards new connections, which then do not survive a failover.
     pub proxy_reason: Option<String>,
+    /// The nodes with endpoints that are not known to be able to reply from the address.
+    pub detached_nodes: BTreeSet<NodeKey>,
 }
 
 impl ServiceAddress {
     /// Returns everything that affects more than the set elements of the frontends.
     fn without_backends(&self) -> impl PartialEq {
-        let Self { service, address, frontends, has_endpoints, prefers_other_node, proxy_reason } =
-            self;
+        let Self {
+            service,
+            address,
+            frontends,
+            has_endpoints,
+            prefers_other_node,
+            proxy_reason,
+            detached_nodes: _,
+        } = self;
         let frontends = Vec::from_iter(frontends.iter().map(|(key, it)| (key, &it.source_ranges)));
         (service, address, frontends, has_endpoints, prefers_other_node, proxy_reason)
     }
@@ -120,6 +129,7 @@ impl Planner<'_> {
             has_endpoints: false,
             prefers_other_node: is_local,
             proxy_reason: unsupported.map(str::to_owned),
+            detached_nodes: BTreeSet::new(),
         };
         for port in &self.service.spec.ports {
             let endpoints = self.endpoints(port);
@@ -130,6 +140,8 @@ impl Planner<'_> {
                 plan.prefers_other_node &= !endpoint.is_ready();
             }
             let Some(number) = port.number().filter(|_| unsupported.is_none()) else { continue };
+            let nodes = endpoints.values().map(|it| it.node());
+            plan.detached_nodes.extend(nodes.filter(|it| !self.can_reply(it)).map(NodeKey::of));
             let detached = endpoints
                 .values()
                 .find(|it| !is_local && it.is_serving() && !self.can_reply(it.node()));

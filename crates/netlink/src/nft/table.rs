@@ -302,24 +302,38 @@ impl Table {
         Ok(self.read_expiring_keys(set)?.into_iter().map(|(key, _)| key).collect())
     }
 
+    /// Like [`Self::read_keys`], for a set that another writer may have created.
+    pub fn read_keys_of_all_generations(
+        &mut self,
+        set: &str,
+    ) -> Result<Vec<Vec<u8>>, NetlinkError> {
+        let mut keys = Vec::new();
+        for name in self.read_names(NFT_MSG_GETSET, NFTA_SET_NAME)? {
+            if name.rsplit_once('-').is_some_and(|(stem, _)| stem == set) {
+                keys.extend(self.read_keys_with(&name, |_| None)?.into_iter().map(|(key, _)| key));
+            }
+        }
+        Ok(keys)
+    }
+
     /// Like [`Self::read_keys`], with the milliseconds until each key expires, or 0 if it never does.
     pub fn read_expiring_keys(&mut self, set: &str) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
-        self.read_keys_with(set, |it| be64(attr(it, NFTA_SET_ELEM_EXPIRATION)?))
+        self.read_keys_with(&self.set_name(set), |it| be64(attr(it, NFTA_SET_ELEM_EXPIRATION)?))
     }
 
     /// Like [`Self::read_keys`], with the bytes that each key's counter has counted.
     pub fn read_byte_counters(&mut self, set: &str) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
-        self.read_keys_with(set, |it| {
+        self.read_keys_with(&self.set_name(set), |it| {
             be64(attr(attr(attr(it, NFTA_SET_ELEM_EXPR)?, 2)?, NFTA_COUNTER_BYTES)?)
         })
     }
 
     fn read_keys_with(
         &mut self,
-        set: &str,
+        set_name: &str,
         number_of: fn(&[u8]) -> Option<u64>,
     ) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
-        let lists = self.dump(NFT_MSG_GETSETELEM, Some(&self.set_name(set)), 3)?;
+        let lists = self.dump(NFT_MSG_GETSETELEM, Some(set_name), 3)?;
         let elements = lists.iter().flat_map(|list| attrs(list));
         Ok(elements
             .filter_map(|(_, it)| {

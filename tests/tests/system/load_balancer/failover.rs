@@ -122,6 +122,28 @@ fn agent_restarts_neither_move_an_address_nor_lose_a_packet() -> Result {
 }
 
 #[test]
+fn connections_survive_restarts_of_agents_that_have_no_record_of_the_other_nodes() -> Result {
+    let mut lab = Lab::with_service()?;
+    let load = Load::start(&lab.outside(), &both_families(VIP)?, 40)?;
+    for number in ALL_NODES {
+        lab.cluster.node_mut(number).kill9()?;
+        for file in ["load-balancer.json", "overlay.json"] {
+            std::fs::write(lab.node(number).spec().state_dir().join(file), "")?;
+        }
+    }
+    for number in ALL_NODES {
+        lab.cluster.node_mut(number).start()?;
+        lab.wait_address(&[number], VIP.ip(Family::V4)?, |it| it.owner.is_some())?;
+    }
+    for number in ALL_NODES {
+        wait_until("the new rules", WAIT_TIMEOUT, || Ok(lab.status(number)?.synced))?;
+    }
+    load.stop()?;
+    lab.put_endpoints("b")?;
+    lab.wait_servers(VIP, &[2])
+}
+
+#[test]
 fn the_kernel_of_a_paused_agent_gives_up_its_addresses_when_a_partition_heals() -> Result {
     let lab = Lab::with_service()?;
     lab.move_to(VIP, 1)?;
