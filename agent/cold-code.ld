@@ -8,6 +8,19 @@
 SECTIONS {
     .text.cold : {
         *(.text.unlikely.*)
+        /* Exceptions to the patterns below: what runs at startup even if a feature is off */
+        *(.text.*weft_*6remove17h* .text.*weft_*5start17h* .text.*weft_*5serve17h* .text.*weft_*4open17h*)
+        *(.text.*weft_cli4args* .text.*weft_cli8dispatch* .text.*weft_cli8init_log* .text.*into_exit_code*)
+        *(.text.*weft_takeover4mode* .text.*weft_takeover5start* .text.*weft_takeover10masquerade*)
+        *(.text.*11read_record* .text.*15adopted_devices* .text.*9Responder* .text.*responder..Responder*)
+        *(.text.*12is_installed* .text.*10must_serve* .text.*weft_services7sysctls* .text.*writer..TableWriter*)
+        *(.text.*10open_table* .text.*5WebUi* .text.*weft_diagnose..*Default* .text.*recent_log*)
+        *(.text.*tracing_*core..fmt..Debug* .text.*7Command13help_template* .text.*copy_from_slice_impl*)
+        /* Used only with Kubernetes */
+        *(.text.*kube_client* .text.*k8s_openapi* .text.*weft_kube* .text.*weft_controller*)
+        *(.text.*hyper_util*legacy*)
+        /* Backtraces */
+        *(.text.*backtrace_rs* .text.*5gimli*endian_slice*)
         /* YAML and kubeconfig parsing */
         *(.text.*serde_saphyr* .text.*granit_parser* .text.*annotate_snippets* .text.*encoding_rs*)
         *(.text.*file_config*)
@@ -45,7 +58,7 @@ SECTIONS {
         *libweft_map*.rlib:*(.text.*5btree*)
         *libweft_dns*.rlib:*(.text.*5btree*)
         /* Removal from B-trees with more than one node */
-        *(.text.*BalancingContext*)
+        *(.text.*BalancingContext* .text.*remove_internal_kv*)
         /* Sorting of long slices */
         *(.text.*quicksort* .text.*heapsort* .text.*5drift* .text.*median3_rec* .text.*6stable5merge*)
     }
