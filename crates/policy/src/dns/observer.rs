@@ -25,6 +25,7 @@ const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
 const TTL_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The TTL of the addresses that the agent's previous run has allowed. Their real TTLs are lost.
 const ADOPTED_TTL: Duration = Duration::from_secs(3600);
+const MIN_EXPIRY_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How DNS responses are read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,6 +53,7 @@ pub(crate) struct DnsObserver {
     intercept_error: Option<String>,
     write_error: Option<NetlinkError>,
     eviction_log: LogSampler,
+    last_expiry_scan: Option<Instant>,
 }
 
 impl DnsObserver {
@@ -145,7 +147,10 @@ impl DnsObserver {
         if let Some(selection) = &self.selection {
             self.intercept_error = self.interceptor.apply(selection).err();
         }
-        self.write_grants(Vec::new(), &self.expired_grants(resolved), resolved);
+        if self.last_expiry_scan.is_none_or(|at| at.elapsed() >= MIN_EXPIRY_SCAN_INTERVAL) {
+            self.last_expiry_scan = Some(Instant::now());
+            self.write_grants(Vec::new(), &self.expired_grants(resolved), resolved);
+        }
     }
 
     fn expired_grants(&self, resolved: &ResolvedAddresses) -> Vec<Grant> {

@@ -332,7 +332,9 @@ impl Driver {
             why: e.to_string(),
         })?;
         let [wakeup, events, log, dns_queue, dns_log] = fds.map(|fd| fd.any().unwrap_or(false));
-        Ok([wakeup, events, log && self.sockets.log.is_some(), dns_queue || dns_log])
+        let [has_queue, has_log] = self.dns.fds().map(|fd| fd.is_some());
+        let dns = dns_queue && has_queue || dns_log && has_log;
+        Ok([wakeup, events, log && self.sockets.log.is_some(), dns])
     }
 
     /// Clears the error state after the table has been brought in sync.
