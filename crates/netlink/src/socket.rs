@@ -1,7 +1,6 @@
 //! A blocking netlink socket for batched requests with acknowledgments, and for dumps.
 
 use std::ops::Range;
-
 use std::slice;
 
 use netlink_sys::{Socket, SocketAddr};

@@ -41,25 +41,16 @@ impl Rule {
     /// Sets the TTL or hop limit without updating the checksum. Copies get a new checksum, but the
     /// packet itself must be dropped.
     pub fn set_ttl_of_copies(self, family: Family, ttl: u8) -> Self {
-        self.load_immediate(REG, &[ttl]).store_in_ip_header(
-            if family.is_ipv6() { 7 } else { 8 },
-            1,
-            0,
-        )
+        self.load_immediate(REG, &[ttl]).expr("payload", |w| {
+            w.attr_be32(2, NFT_PAYLOAD_NETWORK_HEADER);
+            w.attr_be32(3, if family.is_ipv6() { 7 } else { 8 });
+            w.attr_be32(4, 1);
+            w.attr_be32(5, REG);
+        })
     }
 
     /// Overwrites the IPv6 source with [`REG`], and updates the transport header's checksum.
     pub fn store_ipv6_source(self) -> Self {
-        self.store_in_ip_header(8, 16, NFT_PAYLOAD_L4CSUM_PSEUDOHDR)
-    }
-
-    fn store_in_ip_header(self, offset: u32, len: u32, checksum_flags: u32) -> Self {
-        self.expr("payload", |w| {
-            w.attr_be32(2, NFT_PAYLOAD_NETWORK_HEADER);
-            w.attr_be32(3, offset);
-            w.attr_be32(4, len);
-            w.attr_be32(5, REG);
-            w.attr_be32(8, checksum_flags);
-        })
+        self.store_payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16)
     }
 }

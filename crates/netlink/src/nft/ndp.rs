@@ -98,8 +98,9 @@ impl Rule {
         self.load_immediate(REG, value).store_payload(base, offset, value.len() as u32)
     }
 
-    /// Writes the register into the packet, and updates the ICMPv6 checksum.
-    fn store_payload(self, base: u32, offset: u32, len: u32) -> Self {
+    /// Writes the register into the packet, and updates the checksum. A transport header must be
+    /// ICMPv6.
+    pub(super) fn store_payload(self, base: u32, offset: u32, len: u32) -> Self {
         self.expr("payload", |w| {
             w.attr_be32(2, base);
             w.attr_be32(3, offset);
