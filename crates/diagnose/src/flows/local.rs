@@ -21,6 +21,7 @@ use weft_status::multicast::describe_members;
 
 use super::conntrack;
 use super::filter::matches_end;
+use super::merge::sort_flows;
 use super::pods::{fill_pod_names, local_pods};
 use super::table::{Builder, PodNetwork, Table};
 
@@ -65,6 +66,9 @@ impl LocalFlows {
             selection.pod.as_deref().is_none_or(matches)
         };
         let has_port = |port| selection.port.is_none() || selection.port == port;
+        let is_listed = |flow: &Flow| {
+            is_selected([flow.from.address, flow.to.address, None]) && has_port(flow.to.port)
+        };
         let (mut flows, mut notes) = (Vec::new(), Vec::new());
         if let Some(policy) = &self.policy {
             match tokio::time::timeout(POLICY_TIMEOUT, policy.recent_denials()).await {
@@ -75,8 +79,7 @@ impl LocalFlows {
                     );
                 }
             }
-            flows.retain(|flow| is_selected([flow.from.address, flow.to.address, None]));
-            flows.retain(|flow| has_port(flow.to.port));
+            flows.retain(is_listed);
             let now_ms = machine::now_ms();
             for Flow { refused, latest_ms, .. } in &mut flows {
                 *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
@@ -98,8 +101,7 @@ impl LocalFlows {
         }
         if let Some(multicast) = self.multicast.as_ref().filter(|_| !selection.refused) {
             let mut sent = multicast.flows();
-            sent.retain(|flow| is_selected([flow.from.address, flow.to.address, None]));
-            sent.retain(|flow| has_port(flow.to.port));
+            sent.retain(is_listed);
             let groups = sent
                 .iter()
                 .filter_map(|it| multicast.find_members(it.from.address?, it.to.address?).ok());
@@ -107,6 +109,7 @@ impl LocalFlows {
                 groups.take(MAX_GROUP_NOTES).map(|it| describe_members(&it)),
             ));
             flows.extend(sent);
+            flows = sort_flows(flows);
         }
         let truncated = truncate(&mut flows, limit);
         fill_pod_names(&mut flows, &pods);

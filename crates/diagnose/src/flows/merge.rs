@@ -11,8 +11,7 @@ pub(crate) fn flow_key(flow: &Flow) -> FlowKey {
     (flow.from.address, flow.to.address, flow.to.port, flow.protocol.clone())
 }
 
-/// Deduplicates and sorts flows: denied flows first (most recent on top), then failing flows, then
-/// the rest by traffic.
+/// Deduplicates and sorts flows.
 pub(crate) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
     // The client's node is the one that knows the client's name. Only that node knows which service
     // the client connected to.
@@ -38,6 +37,11 @@ pub(crate) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
             || flow.to.address.is_some_and(|it| it.is_multicast())
             || counts
     });
+    sort_flows(flows)
+}
+
+/// Sorts flows: denied flows first (most recent on top), then failing flows, then the rest by traffic.
+pub(super) fn sort_flows(flows: Vec<Flow>) -> Vec<Flow> {
     let mut sorted = BTreeMap::new();
     for (index, flow) in flows.into_iter().enumerate() {
         let ago = (flow.refused.is_none(), flow.refused.as_ref().map(|denial| denial.ago_s));
