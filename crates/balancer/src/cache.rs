@@ -1,5 +1,6 @@
 //! Stores the engine's inputs on disk, so that an agent can start while the API server is down.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -26,6 +27,8 @@ pub(crate) struct Snapshot {
     pub valid_specs: ValidSpecs,
     pub passwords: Passwords,
     pub lan: LanView,
+    #[serde(default)]
+    pub probed_nodes: BTreeSet<String>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_dataplane::DataplaneHandle;
 use weft_mesh::MeshHandle;
-use weft_mesh::net::{self, PeerNet};
+use weft_mesh::net::PeerNet;
 use weft_overlay::addresses::OverlayAddresses;
 use weft_proto::id::NodeId;
 use weft_proto::names::fnv64;
@@ -81,11 +81,11 @@ pub(crate) struct ClusterObserver {
 impl ClusterObserver {
     /// Returns the names of the nodes whose agent does not respond.
     pub(crate) fn suspects(&self) -> BTreeSet<String> {
-        let view = self.mesh.view();
-        view.members
-            .values()
-            .filter(|it| it.liveness != net::Liveness::Alive)
-            .map(|it| it.record.name.clone())
+        let (ledger, view) = (self.consensus.ledger(), self.mesh.view());
+        ledger
+            .members()
+            .filter(|(node, _)| !view.is_alive(*node))
+            .map(|(_, it)| it.name.clone())
             .collect()
     }
 
@@ -106,8 +106,7 @@ impl ClusterObserver {
                 true => Liveness::Up,
                 false => Liveness::Down,
             };
-            let underlay =
-                view.members.get(&node).map(|it| it.record.underlay.clone()).unwrap_or_default();
+            let underlay = self.addresses.underlay_of(node);
             // A reinstalled node shares its name with its previous identity for a while.
             if is_alive || !members.contains_key(&info.name) {
                 members.insert(

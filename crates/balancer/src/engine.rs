@@ -69,6 +69,8 @@ pub(crate) struct Outputs {
     pub speaker: Speaker,
     pub egress: Mutex<EgressPlan>,
     pub port_shortage: Mutex<Option<Problem>>,
+    /// The nodes that have answered the failure detector, in this run or an earlier one.
+    pub probed_nodes: Mutex<BTreeSet<String>>,
 }
 
 /// Everything that the plans are made from.
@@ -82,6 +84,8 @@ struct Inputs {
     passwords: Passwords,
     /// Why the last attempt to read `passwords` failed.
     password_error: Option<String>,
+    /// A copy of [`Outputs::probed_nodes`], for the cache file.
+    probed_nodes: BTreeSet<String>,
 }
 
 impl Inputs {
@@ -132,6 +136,7 @@ impl Inputs {
             valid_specs: self.settings.valid_specs.clone(),
             passwords: self.passwords.clone(),
             lan: self.lan.clone(),
+            probed_nodes: self.probed_nodes.clone(),
         }
     }
 }
@@ -167,7 +172,11 @@ impl Engine {
         let (cache, me) = (Cache::new(&config.state_dir), NodeKey::of(&cluster.me));
         let snapshot = cache.load();
         let use_cache_at = snapshot.is_some().then(|| Instant::now() + CACHE_FALLBACK_DELAY);
-        let Snapshot { objects, valid_specs, passwords, lan } = snapshot.unwrap_or_default();
+        let Snapshot { objects, valid_specs, passwords, mut lan, probed_nodes } =
+            snapshot.unwrap_or_default();
+        let previous_rules = PreviousRules::read()?;
+        lan.claimed.extend(&previous_rules.claimed);
+        lock(&outputs.probed_nodes).clone_from(&probed_nodes);
         let (mut store, settings) =
             (Store::new(objects), Settings { valid_specs, ..Settings::default() });
         store.changes.settings = true;
@@ -181,12 +190,13 @@ impl Engine {
                 attachments,
                 passwords,
                 password_error: None,
+                probed_nodes,
             },
             outputs,
             cache,
             use_cache_at,
             tables: [TableWriter::open(Family::V4, me)?, TableWriter::open(Family::V6, me)?],
-            previous_rules: Some(PreviousRules::read()?),
+            previous_rules: Some(previous_rules),
             kernel_error: None,
             services: BTreeMap::new(),
             service_writes: Writes::new(),
@@ -328,7 +338,8 @@ impl Engine {
         let failed_families = Vec::from_iter(failures.map(|(table, _)| table.family));
         self.kernel_error = results.into_iter().find_map(Result::err);
 
-        // Announce only after the rules are in place.
+        // Announce only after the rules are in place. While those of the previous run stay, the service
+        // proxy forwards the packets to a new address.
         *lock(&self.outputs.elections) =
             Some(Arc::new(layer2_requests(context, &virtual_ips, &failed_families)));
         let sessions = plan_sessions(
@@ -341,9 +352,9 @@ impl Engine {
         let established =
             sessions.iter().filter(|(it, _)| self.established_routers.contains(&it.name));
         let announced = Vec::from_iter(established.map(|(_, routes)| routes));
-        let is_complete = self.inputs.store.watches.is_complete();
+        let is_complete = self.inputs.store.watches.is_complete() && self.previous_rules.is_none();
         *lock(&self.outputs.status) = LoadBalancerStatus {
-            synced: is_complete && self.previous_rules.is_none() && self.kernel_error.is_none(),
+            synced: is_complete && self.kernel_error.is_none(),
             addresses: describe_addresses(context, &virtual_ips, &announced),
             pools: describe_pools(context, &virtual_ips),
             acquisitions: context.lan.report.acquisitions,
@@ -376,6 +387,9 @@ impl Engine {
             || established != self.established_routers;
         self.established_routers = established;
         let cleanup = self.tables.iter_mut().try_for_each(TableWriter::delete_stale_flows);
+        let probed_nodes = lock(&self.outputs.probed_nodes).clone();
+        self.cache.is_outdated |= probed_nodes != self.inputs.probed_nodes;
+        self.inputs.probed_nodes = probed_nodes;
         if self.cache.is_write_due() {
             self.cache.begin_write(self.inputs.snapshot());
         }

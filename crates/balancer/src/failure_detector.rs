@@ -21,7 +21,6 @@ const FAILURE_THRESHOLD: u32 = 4;
 /// If a node's agent still responds after this many lost probes, a firewall probably drops them.
 const FIREWALL_THRESHOLD: u32 = 30;
 
-#[derive(Default)]
 pub(crate) struct FailureDetector {
     /// The number of consecutive lost probes of each node that has responded before.
     losses: BTreeMap<String, u32>,
@@ -29,6 +28,16 @@ pub(crate) struct FailureDetector {
 }
 
 impl FailureDetector {
+    /// Takes the [`Self::probed_nodes`] of the agent's previous run, which may have failed since.
+    pub(crate) fn new(probed_nodes: &BTreeSet<String>) -> Self {
+        Self { losses: probed_nodes.iter().map(|name| (name.clone(), 0)).collect(), turn: 0 }
+    }
+
+    /// Returns the nodes that have answered a probe. A firewall may drop the probes to the others.
+    pub(crate) fn probed_nodes(&self) -> BTreeSet<String> {
+        self.losses.keys().cloned().collect()
+    }
+
     /// Runs one round of probes, and returns the failed nodes. `suspects` are the nodes whose agent
     /// does not respond.
     pub(crate) async fn probe(

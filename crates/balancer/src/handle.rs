@@ -96,6 +96,7 @@ impl Balancer {
             elections: Mutex::default(),
             egress: Mutex::default(),
             port_shortage: Mutex::default(),
+            probed_nodes: Mutex::default(),
             writes: watch::Sender::default(),
             password_keys: watch::Sender::default(),
             speaker: Speaker::new(tokio::runtime::Handle::current()),
@@ -254,12 +255,15 @@ fn run_elections(mut announcer: Announcer, outputs: &Outputs, engine: &Sender<In
 }
 
 async fn follow_cluster(mut observer: ClusterObserver, outputs: &Outputs, engine: &Sender<Input>) {
-    let mut detector = FailureDetector::default();
+    let mut detector = None;
     loop {
         let next_round = tokio::time::sleep(PROBE_INTERVAL);
         if let Some(mut cluster) = observer.observe() {
             if !lock(&outputs.status).addresses.is_empty() {
+                let detector = detector
+                    .get_or_insert_with(|| FailureDetector::new(&lock(&outputs.probed_nodes)));
                 cluster.failed = detector.probe(&cluster, &observer.suspects()).await;
+                *lock(&outputs.probed_nodes) = detector.probed_nodes();
             }
             let _ = engine.send(Input::Cluster(cluster)).await;
         }

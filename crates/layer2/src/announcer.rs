@@ -52,6 +52,8 @@ pub struct Report {
     pub holders: BTreeMap<IpAddr, Vec<Holder>>,
     /// The other nodes that were recently heard on each interface.
     pub neighbors: BTreeMap<String, BTreeSet<NodeKey>>,
+    /// The interfaces that have been listening long enough for `neighbors` to be complete.
+    pub settled_interfaces: BTreeSet<String>,
     /// The former owners whose kernel has stopped responding.
     pub failed: BTreeSet<NodeKey>,
     /// How often this node has become the owner of an address.
@@ -256,6 +258,9 @@ impl Announcer {
                 interface.name.clone(),
                 election.neighbors().map(|(node, _)| node).collect(),
             );
+            report
+                .settled_interfaces
+                .extend(election.knows_all_neighbors().then(|| interface.name.clone()));
             report.failed.extend(
                 election.neighbors().filter_map(|(node, has_failed)| has_failed.then_some(node)),
             );

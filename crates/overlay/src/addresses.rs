@@ -179,6 +179,14 @@ impl OverlayAddresses {
         }
     }
 
+    /// Like [`Self::overlay_of`], for the underlay addresses.
+    pub fn underlay_of(&self, node: NodeId) -> Vec<IpAddr> {
+        let published = self.mesh.view().members.get(&node).map(|it| it.record.underlay.clone());
+        published
+            .or_else(|| Some(lock(&self.table).nodes.get(&node)?.underlay.clone()))
+            .unwrap_or_default()
+    }
+
     /// Returns true if the member has been unresponsive for longer than an agent takes to start.
     pub fn is_member_missing(&self, node: NodeId) -> bool {
         lock(&self.table).is_missing(node, Instant::now())

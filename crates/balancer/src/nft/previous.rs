@@ -1,7 +1,7 @@
 //! Keeps the rules of the agent's previous run until this run knows the same nodes.
 //!
-//! A starting agent has heard from no other node yet, and its files may be outdated or missing. Rules
-//! that lack those nodes would break the connections to their pods.
+//! A starting agent has heard from no other node yet, and `load-balancer.json` and `overlay.json` may be
+//! outdated or missing. Rules that lack those nodes would break the connections to their pods.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,48 +14,57 @@ use weft_netlink::socket::NetlinkError;
 use weft_proto::Family;
 
 use super::TABLE;
-use super::sets::{GATEWAYS, RING, encode_node};
+use super::sets::{CLAIMED, GATEWAYS, RING, encode_node};
 use crate::cluster::{ClusterView, SETTLING_PERIOD};
 use crate::plan::frontends::ServiceAddress;
 
-/// The nodes to which the previous run's rules forward packets, as encoded in the sets.
+/// The contents of the previous run's nftables sets.
+#[derive(Default)]
 pub(crate) struct PreviousRules {
+    /// The addresses in the set [`CLAIMED`].
+    pub claimed: BTreeSet<IpAddr>,
+    /// The node numbers in the map [`GATEWAYS`].
     gateways: BTreeSet<[u8; 4]>,
     /// Pairs of a virtual IP and a node with one of its endpoints.
     backends: BTreeSet<(IpAddr, [u8; 4])>,
-    expires_at: Instant,
+    /// When the first plan was made. The elections start to receive heartbeats only then.
+    waiting_since: Option<Instant>,
 }
 
 impl PreviousRules {
     pub(crate) fn read() -> Result<Self, NetlinkError> {
-        let (mut gateways, mut backends) = (BTreeSet::new(), BTreeSet::new());
+        let mut rules = Self::default();
         for family in Family::ALL {
             let mut table = Table::open(family.af_number(), TABLE, Vec::new())?;
+            let keys = table.read_keys_of_all_generations(CLAIMED)?;
+            rules.claimed.extend(keys.iter().filter_map(|key| ip(key)));
             let keys = table.read_keys_of_all_generations(GATEWAYS)?;
-            gateways.extend(keys.iter().filter_map(|key| key.last_chunk().copied()));
+            rules.gateways.extend(keys.iter().filter_map(|key| key.last_chunk().copied()));
             let keys = table.read_keys_of_all_generations(RING)?;
-            backends.extend(keys.iter().filter_map(|key| {
+            rules.backends.extend(keys.iter().filter_map(|key| {
                 Some((ip(key.get(..family.address_len())?)?, *key.last_chunk()?))
             }));
         }
-        Ok(Self { gateways, backends, expires_at: Instant::now() + SETTLING_PERIOD })
+        Ok(rules)
     }
 
-    /// Returns true if these rules forward to a node that this run may still hear from.
+    /// Returns true if these rules forward to a node whose overlay address or LAN is still unknown,
+    /// for at most [`SETTLING_PERIOD`].
     pub(crate) fn are_needed<'a>(
-        &self,
+        &mut self,
         cluster: &ClusterView,
         mut services: impl Iterator<Item = &'a ServiceAddress>,
     ) -> bool {
-        let lacks_gateway = cluster.members.iter().any(|(name, member)| {
-            member.overlay.is_empty() && self.gateways.contains(&encode_node(NodeKey::of(name)))
-        });
+        let reachable = cluster.members.iter().filter(|(_, it)| !it.overlay.is_empty());
+        let gateways = reachable.map(|(name, _)| encode_node(NodeKey::of(name))).collect();
+        let lacks_gateway = !self.gateways.is_subset(&gateways);
         let lacks_backend = services.any(|service| {
             service
                 .detached_nodes
                 .iter()
                 .any(|node| self.backends.contains(&(service.address, encode_node(*node))))
         });
-        (lacks_gateway || lacks_backend) && Instant::now() < self.expires_at
+        (lacks_gateway || lacks_backend)
+            && self.waiting_since.get_or_insert_with(Instant::now).elapsed() < SETTLING_PERIOD
     }
 }

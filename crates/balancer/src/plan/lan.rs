@@ -27,10 +27,11 @@ impl LanView {
             report.failed != self.report.failed || report.interfaces != self.report.interfaces;
         for (interface, heard) in &report.neighbors {
             let known = self.neighbors.entry(interface.clone()).or_default();
-            // Silence means nothing while either agent is down or has just started.
+            // Silence means nothing while either agent is down or has just started, or after a link flap.
+            let is_settled = report.settled_interfaces.contains(interface);
             let members = cluster.members.iter().filter(|(name, it)| {
                 heard.contains(&NodeKey::of(name))
-                    || it.liveness != Liveness::Up && known.contains(*name)
+                    || (!is_settled || it.liveness != Liveness::Up) && known.contains(*name)
             });
             let current = members.map(|(name, _)| name.clone()).collect();
             has_changed |= std::mem::replace(known, current) != *known;
@@ -61,5 +62,33 @@ impl LanView {
     /// Returns true if the address may belong to another host, so that weft must not intercept it.
     pub(crate) fn is_unclaimed(&self, address: IpAddr, pool: &Pool) -> bool {
         self.interface(address, pool).is_some() && !self.claimed.contains(&address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::Member;
+
+    #[test]
+    fn a_silent_neighbor_stays_until_the_interface_has_listened_long_enough() {
+        let cluster = ClusterView {
+            members: [("b".into(), Member::default())].into(),
+            ..ClusterView::default()
+        };
+        let mut lan = LanView::default();
+        for (is_heard, is_settled, is_neighbor) in
+            [(true, true, true), (false, false, true), (false, true, false)]
+        {
+            let mut report = Report::default();
+            report
+                .neighbors
+                .entry("eth0".into())
+                .or_default()
+                .extend(is_heard.then(|| NodeKey::of("b")));
+            report.settled_interfaces.extend(is_settled.then(|| "eth0".into()));
+            lan.update(report, &cluster);
+            assert_eq!(lan.neighbors["eth0"].contains("b"), is_neighbor);
+        }
     }
 }

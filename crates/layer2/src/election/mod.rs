@@ -375,6 +375,11 @@ impl Election {
             .collect()
     }
 
+    /// Returns true once every running agent on this LAN has had the time to send two heartbeats.
+    pub(crate) fn knows_all_neighbors(&self) -> bool {
+        self.now > 2 * IDLE_HEARTBEAT_TICKS.1
+    }
+
     /// Returns the other nodes on this LAN, and whether each has failed.
     pub(crate) fn neighbors(&self) -> impl Iterator<Item = (NodeKey, bool)> + '_ {
         self.neighbors.iter().map(|(node, it)| (*node, it.has_failed))

@@ -106,6 +106,10 @@ fn no_first_packet_of_a_new_pod_leaves_with_another_address() -> Result {
         })??;
         put_pod(&lab, &name, node, "client")?;
         wait_source(&pod.netns(), EGRESS_IP)?;
+        // All earlier packets may have been dropped. This one proves that the counters work.
+        pod.netns().run(|| {
+            std::net::UdpSocket::bind("0.0.0.0:0")?.send_to(b"?", (OUTSIDE_IP.0[0], 9))
+        })??;
         pod.detach()?;
     }
     let count = |name| -> Result<Value> {
@@ -119,7 +123,7 @@ fn no_first_packet_of_a_new_pod_leaves_with_another_address() -> Result {
     };
     let (right, wrong) = (count("right")?, count("wrong")?);
     println!(
-        "of 10000 first packets, {right} left with the egress IP and {wrong} with another address"
+        "of 10000 first packets and 20 later ones, {right} left with the egress IP and {wrong} with another address"
     );
     ensure!(wrong == 0 && right != 0);
     Ok(())
@@ -162,11 +166,15 @@ fn only_selected_pods_and_outside_destinations_use_the_address() -> Result {
     ] {
         set(field, value)?;
         wait_source(&pod, source)?;
-        let text = run_agent(lab.node(3), &trace)?.text;
-        ensure!(
-            text.contains("PASSES") && text.contains(EGRESS_IP.0[0]) == (source.0 == EGRESS_IP.0),
-            "{text}"
-        );
+        wait_until("trace to show the source", WAIT_TIMEOUT, || {
+            let text = run_agent(lab.node(3), &trace)?.text;
+            ensure!(
+                text.contains("PASSES")
+                    && text.contains(EGRESS_IP.0[0]) == (source.0 == EGRESS_IP.0),
+                "{text}"
+            );
+            Ok(true)
+        })?;
     }
     set("addresses", json!(["172.31.117.210"]))?;
     wait_error(&pod, outside_servers()?[0], ErrorKind::TimedOut)?;

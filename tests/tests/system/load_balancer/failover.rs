@@ -144,6 +144,21 @@ fn connections_survive_restarts_of_agents_that_have_no_record_of_the_other_nodes
 }
 
 #[test]
+fn a_restarted_agent_avoids_a_node_that_failed_while_it_was_down() -> Result {
+    let mut lab = Lab::with_service()?;
+    lab.move_to(VIP, 1)?;
+    let cache = lab.node(1).spec().state_dir().join("load-balancer.json");
+    wait_until("the probed nodes in the cache file", WAIT_TIMEOUT, || {
+        let contents: serde_json::Value = serde_json::from_slice(&std::fs::read(&cache)?)?;
+        Ok(contents["snapshot"]["probed_nodes"] == json!(["n2", "n3"]))
+    })?;
+    lab.cluster.node_mut(1).terminate()?;
+    lab.power_off(3)?;
+    lab.cluster.node_mut(1).start()?;
+    lab.wait_servers(VIP, &[1, 2])
+}
+
+#[test]
 fn the_kernel_of_a_paused_agent_gives_up_its_addresses_when_a_partition_heals() -> Result {
     let lab = Lab::with_service()?;
     lab.move_to(VIP, 1)?;
@@ -166,8 +181,9 @@ fn an_address_stays_if_its_old_owner_recovers_right_after_the_move() -> Result {
         lab.wait_responders(VIP, |nodes| nodes == [owner])?;
         lab.put_endpoints("abc")?;
         for to in both_families(VIP)? {
-            ensure!(lab.wait_owner(&ALL_NODES, to.ip())? == owner, "{to} has left n{owner}");
+            lab.wait_address(&ALL_NODES, to.ip(), |it| it.owner == Some(format!("n{owner}")))?;
         }
+        lab.wait_responders(VIP, |nodes| nodes == [owner])?;
     }
     Ok(())
 }
