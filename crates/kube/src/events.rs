@@ -92,10 +92,17 @@ impl Emitter {
         event: &QueuedEvent,
     ) -> Result<(), KubeError> {
         let mut expired = false;
+        let mut namespace = object.namespace.as_deref().unwrap_or("default");
         loop {
-            match self.try_emit(object, event).await {
+            match self.try_emit(object, namespace, event).await {
                 // The previous Event has expired, so create a new one.
                 (Err(KubeError::NotFound(_)), true) => expired = true,
+                // Before 1.22, Events about cluster-scoped objects must be in `kube-system`.
+                (Err(KubeError::Other(422, _)), false)
+                    if object.namespace.is_none() && namespace != "kube-system" =>
+                {
+                    namespace = "kube-system";
+                }
                 (result, _) => {
                     if expired && result.is_ok() {
                         self.has_short_ttl.store(true, Ordering::Relaxed);
@@ -111,12 +118,14 @@ impl Emitter {
     async fn try_emit(
         &self,
         object: &ObjectReference,
+        namespace: &str,
         event: &QueuedEvent,
     ) -> (Result<(), KubeError>, bool) {
         while let Some(wait) = self.rate_limit_delay() {
             tokio::time::sleep(wait).await;
         }
         let key = SeriesKey {
+            namespace: namespace.to_owned(),
             regarding: object.clone(),
             reason: truncate(&event.reason, MAX_FIELD_LEN),
             warning: event.warning,
@@ -126,7 +135,7 @@ impl Emitter {
             Some((name, count)) => (name, count.saturating_add(1)),
             None => (event_name(object, Timestamp::now()), 1),
         };
-        let events = format!("/apis/events.k8s.io/v1/namespaces/{}/events", namespace(object));
+        let events = format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events");
         let events = Request::new(events);
         let now = MicroTime(Timestamp::now());
         let (permission, request) = if count == 1 {
@@ -163,6 +172,7 @@ impl Emitter {
 /// Identifies an Event series: Events with the same key are merged, even if their notes differ.
 #[derive(Debug, Clone, PartialEq)]
 struct SeriesKey {
+    namespace: String,
     regarding: ObjectReference,
     reason: String,
     warning: bool,
@@ -178,7 +188,7 @@ impl SeriesKey {
         json!({
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",
-            "metadata": { "name": name, "namespace": namespace(&self.regarding) },
+            "metadata": { "name": name, "namespace": self.namespace },
             "eventTime": now,
             "type": kind,
             "action": action,
@@ -190,10 +200,6 @@ impl SeriesKey {
             "reportingInstance": truncate(node, MAX_FIELD_LEN),
         })
     }
-}
-
-fn namespace(object: &ObjectReference) -> &str {
-    object.namespace.as_deref().unwrap_or("default")
 }
 
 /// Returns a unique name for an Event. The object's name is truncated, because it may already have
@@ -248,6 +254,7 @@ mod tests {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let series_key = |reason: &str| SeriesKey {
+            namespace: "default".into(),
             regarding: ObjectReference { name: Some("n1".into()), ..ObjectReference::default() },
             reason: reason.to_owned(),
             warning: true,
@@ -280,7 +287,12 @@ mod tests {
         let long = ObjectReference { name: Some("a-".repeat(126)), ..about.clone() };
         let long = event_name(&long, time);
         assert!(long.len() <= 253 && long.ends_with("-a.17979cfe3d85cd15"), "{long}");
-        let key = SeriesKey { regarding: about, reason: "PeerDead".into(), warning: false };
+        let key = SeriesKey {
+            regarding: about,
+            namespace: "default".into(),
+            reason: "PeerDead".into(),
+            warning: false,
+        };
         let event = key.event(&name, "n2", "back", &MicroTime(time));
         assert_eq!(event["metadata"], json!({"name": name, "namespace": "default"}));
         assert_eq!(event["eventTime"], "2023-11-14T22:13:20.123456Z");
