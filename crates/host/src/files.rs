@@ -17,13 +17,7 @@ pub const PRIVATE_MODE: u32 = 0o600;
 /// it, and fsyncs the directory. Container runtimes that watch the directory see a rename into
 /// place.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temp = path.with_file_name(format!(".{name}.weft-new"));
-    let written = write_new(&temp, content, mode).and_then(|()| fs::rename(&temp, path));
-    if let Err(error) = written {
-        let _ = fs::remove_file(&temp);
-        return Err(error);
-    }
+    write_and_rename(path, content, mode, File::sync_all)?;
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => File::open(dir)?.sync_all(),
         _ => Ok(()),
@@ -35,7 +29,21 @@ pub fn remove(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+fn write_and_rename(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+    sync: fn(&File) -> io::Result<()>,
+) -> io::Result<()> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let temp = path.with_file_name(format!(".{name}.weft-new"));
+    let written = write_new(&temp, content, mode).and_then(|file| sync(&file));
+    written.and_then(|()| fs::rename(&temp, path)).inspect_err(|_| {
+        let _ = fs::remove_file(&temp);
+    })
+}
+
+fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
@@ -44,13 +52,18 @@ fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     // Set the exact mode, because the umask may have cleared bits.
     file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(content)?;
-    file.sync_all()
+    Ok(file)
 }
 
 /// Atomically replaces a private file with `value` as JSON, followed by a checksum (see
 /// [`add_checksum`]).
 pub fn replace_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     replace(path, &add_checksum(&serde_json::to_vec_pretty(value)?), PRIVATE_MODE)
+}
+
+/// Like [`replace_json`], but without fsync, for a file that need not survive a reboot.
+pub fn replace_volatile_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+    write_and_rename(path, &add_checksum(&serde_json::to_vec(value)?), PRIVATE_MODE, |_| Ok(()))
 }
 
 /// Reads a file written by [`replace_json`]. Returns `None` if it does not exist, and an

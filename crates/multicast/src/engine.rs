@@ -27,10 +27,10 @@ use crate::traffic::TrafficMeter;
 
 /// The name of the file in `RUN_DIR`.
 pub(crate) const STATE_FILE: &str = "multicast.json";
-/// Interval of repairs, retries, traffic samples and writes of the file.
+/// Interval of repairs, retries and traffic samples.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a restarted agent collects reports and announcements before it replaces the rules. The
-/// file may lack the last changes.
+/// file lacks the changes from while the agent was down.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// The pause after an update is this, or a multiple of the update's CPU time if that is longer.
 const MIN_UPDATE_COOLDOWN: Duration = Duration::from_millis(10);
@@ -147,11 +147,13 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Writes the rules, and only then announces this node's state.
+    /// Writes the file, then the rules, and only then announces this node's state.
     fn update_rules(&mut self) {
         let (shared, ledger, cpu_time) =
             (self.shared, self.shared.consensus.ledger(), thread::cpu_time());
         let known = lock(&shared.peers).clone();
+        self.needs_save = true;
+        self.save_state();
         let peers = BTreeMap::from_iter(known.updates.iter().filter_map(|(&node, update)| {
             let blocks = ledger.blocks_of(node).map(|it| it.prefix).collect();
             Some((
@@ -176,7 +178,7 @@ impl<'a> Engine<'a> {
         // The first attempt fails if another program has just changed the table.
         let mut write = || self.tables.write(&families, &plan, &self.pods);
         let result = write().or_else(|_| write());
-        (self.are_rules_stale, self.needs_save) = (result.is_err(), true);
+        self.are_rules_stale = result.is_err();
         let mut outputs = lock(&shared.outputs);
         outputs.error = result.err().map(|it| format!("cannot install the nftables rules: {it}"));
         if outputs.error.is_some() {
@@ -218,7 +220,8 @@ impl<'a> Engine<'a> {
                 .collect();
             let state = SavedState { memberships: self.memberships.clone(), updates };
             self.needs_save =
-                files::replace_json(&self.shared.config.run_dir.join(STATE_FILE), &state).is_err();
+                files::replace_volatile_json(&self.shared.config.run_dir.join(STATE_FILE), &state)
+                    .is_err();
         }
     }
 }

@@ -6,7 +6,7 @@ use anyhow::{anyhow, ensure};
 use weft_proto::api::Reason;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition};
 use weft_tests::previous_cni::PreviousCni;
-use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Result};
 
 use super::sockets::{
     GROUPS, GroupSocket, cluster, join_all, verify_all_groups, wait_copy_rules,
@@ -28,10 +28,6 @@ fn datagrams_keep_flowing_while_agents_are_down_and_restart() -> Result {
     let pods = cluster.add_pods_on(&[1, 1, 2, 3])?;
     let all = join_all(&pods, GROUPS[0])?;
     all[0].wait_reaches(&all[1..])?;
-    let file = cluster.node(1).spec().run_dir().join("multicast.json");
-    wait_until("the saved memberships", WAIT_TIMEOUT, || {
-        Ok(std::fs::read_to_string(&file)?.matches("239.255.0.1").count() == 4)
-    })?;
     let mut cause_faults = || -> Result {
         cluster.node_mut(3).kill9()?;
         cluster.node_mut(2).kill9()?;
