@@ -116,6 +116,7 @@ export interface Flow {
   open: number;
   unanswered: number;
   answered: boolean;
+  group_members?: string;
   bytes: [number, number];
   bytes_per_second: [number, number];
   refused: { direction: string; rule: string; packets: number; ago_s: number } | null;

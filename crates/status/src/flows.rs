@@ -37,6 +37,7 @@ fn row(flow: &Flow) -> [String; 10] {
         0 => String::new(),
         some => format!("no answer to {some} of {}", pluralize(flow.connections, "connection")),
     };
+    let remark = flow.group_members.clone().unwrap_or(remark);
     let (from, to, open) = (flow.from.label(), flow.to.label(), flow.open.to_string());
     let mut row = [from, to, port, service, open, sent, received, out, back, remark];
     if let Some(denial) = &flow.refused {

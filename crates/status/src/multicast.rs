@@ -70,3 +70,12 @@ pub fn render(status: Option<&MulticastStatus>) -> String {
     }
     text
 }
+
+/// Like [`describe_members`], but short enough for a column in a list of flows.
+pub fn summarize_members(group: &GroupStatus) -> String {
+    let local = pluralize(group.local_members.len(), "local member");
+    if group.other_nodes.is_empty() {
+        return local;
+    }
+    format!("{local}; members on {}", join_first(group.other_nodes.iter(), MAX_LISTED_MEMBERS))
+}

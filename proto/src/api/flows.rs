@@ -52,6 +52,9 @@ pub struct Flow {
     /// Absent if the kernel has no timestamp for one of the connections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latest_ms: Option<u64>,
+    /// For a flow to a multicast group: where its members are, as text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group_members: Option<String>,
 }
 
 impl Flow {

@@ -1,6 +1,5 @@
 //! Lists the flows of this node, and rate limits the conntrack dumps.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +16,7 @@ use weft_multicast::Multicast;
 use weft_netlink::thread;
 use weft_policy::engine::EngineHandle;
 use weft_proto::api::flows::{Flow, Flows, MAX_FLOWS};
-use weft_status::multicast::describe_members;
+use weft_status::multicast::summarize_members;
 
 use super::conntrack;
 use super::filter::matches_end;
@@ -40,8 +39,6 @@ const SNAPSHOT_RETENTION_PERIOD: Duration = Duration::from_secs(90);
 /// Timeout for fetching the flows that network policy has recently denied. The policy thread may be
 /// busy applying a large change.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of multicast flows whose members are listed in the notes.
-const MAX_GROUP_NOTES: usize = 16;
 
 /// Lists the flows of this node.
 pub(crate) struct LocalFlows {
@@ -100,21 +97,23 @@ impl LocalFlows {
             }
         }
         if let Some(multicast) = self.multicast.as_ref().filter(|_| !selection.refused) {
-            let mut sent = multicast.flows();
-            sent.retain(is_listed);
-            let groups = sent
-                .iter()
-                .filter_map(|it| multicast.find_members(it.from.address?, it.to.address?).ok());
-            notes.extend(BTreeSet::from_iter(
-                groups.take(MAX_GROUP_NOTES).map(|it| describe_members(&it)),
-            ));
-            flows.extend(sent);
+            flows.extend(multicast.flows().into_iter().filter(is_listed));
             flows = sort_flows(flows);
         }
         let truncated = truncate(&mut flows, limit);
         fill_pod_names(&mut flows, &pods);
+        self.fill_group_members(&mut flows);
         self.fill_dns_names(&mut flows).await;
         Flows { flows, truncated, notes }
+    }
+
+    fn fill_group_members(&self, flows: &mut [Flow]) {
+        let Some(multicast) = &self.multicast else { return };
+        for flow in flows {
+            let ends = flow.from.address.zip(flow.to.address.filter(IpAddr::is_multicast));
+            let group = ends.and_then(|(sender, group)| multicast.find_members(sender, group).ok());
+            flow.group_members = group.as_ref().map(summarize_members);
+        }
     }
 
     /// Adds the names that local pods have resolved to the flows' servers, unless that takes too long.

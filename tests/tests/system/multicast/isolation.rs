@@ -49,7 +49,7 @@ fn groups_cross_only_the_namespaces_that_are_listed_together() -> Result {
         0,
         &["2 groups", "a+b", &lab.pods["c/x"].address.to_string(), "n2"],
     )?;
-    wait_for_output(node, "flows --all 239.255.0.1", 0, &["a/x", "5000/udp", "with members: n2"])?;
+    wait_for_output(node, "flows --all 239.255.0.1", 0, &["a/x", "5000/udp", "; members on n2"])?;
     wait_for_output(
         node,
         "trace a/x 239.255.0.1 5000/udp",
@@ -98,6 +98,9 @@ fn policy_applies_to_the_sender_and_to_each_member() -> Result {
     lab.converge()?;
     lab.cluster.node_mut(2).restart()?;
     lab.converge()?;
+    // A new group proves that the restarted agent has replaced its rules.
+    let later = join(&pods, GROUPS[1])?;
+    later[0].wait_reaches(&later[1..3])?;
     for all in &groups {
         for len in [100, 5000] {
             all[1].send(len)?;
