@@ -230,7 +230,7 @@ e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),
 e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
 # The tests with kubeadm, Helm, CronJobs or kube-proxy's nftables mode need a current Kubernetes.
-e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::service_proxy --skip least_privilege --skip domain_names --skip k3s)
+e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::service_proxy --skip least_privilege --skip domain_names --skip multicast --skip k3s)
 e2e:
 	@bash tests/kubernetes/check "$(KUBERNETES)" "$(PROXY)" "$(FAMILY)"
 	@bash tests/kubernetes/build

@@ -16,6 +16,7 @@ mod least_privilege;
 mod load_balancer;
 mod membership;
 mod misconfiguration;
+mod multicast;
 mod queries;
 mod reachability;
 mod service_proxy;

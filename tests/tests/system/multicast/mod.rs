@@ -5,4 +5,4 @@ mod benchmark;
 mod delivery;
 mod faults;
 mod isolation;
-mod sockets;
+pub(crate) mod sockets;

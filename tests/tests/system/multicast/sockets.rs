@@ -11,25 +11,25 @@ use weft_tests::cluster::Builder;
 use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 /// Each has its own port. The last two are link-local.
-pub(super) const GROUPS: [&str; 4] =
+pub(crate) const GROUPS: [&str; 4] =
     ["239.255.0.1:5000", "[ff15::1]:5001", "224.0.0.251:5002", "[ff02::fb]:5003"];
-pub(super) const DUAL_STACK: &str = "10.32.0.0/12,fd00:77::/48";
+pub(crate) const DUAL_STACK: &str = "10.32.0.0/12,fd00:77::/48";
 
 /// Makes every datagram's payload unique.
 static NEXT_DATAGRAM: AtomicU32 = AtomicU32::new(0);
 
-pub(super) fn cluster(nodes: usize) -> Builder {
+pub(crate) fn cluster(nodes: usize) -> Builder {
     Cluster::builder().nodes(nodes).range(DUAL_STACK).env("MULTICAST", "all")
 }
 
 /// A socket on a group's port. It sends with the default TTL of 1, and without loopback.
-pub(super) struct GroupSocket {
+pub(crate) struct GroupSocket {
     pub socket: UdpSocket,
     pub group: SocketAddr,
 }
 
 impl GroupSocket {
-    pub(super) fn open(pod: &Netns, group: &str) -> Result<Self> {
+    pub(crate) fn open(pod: &Netns, group: &str) -> Result<Self> {
         let group: SocketAddr = group.parse()?;
         let socket =
             pod.run(|| UdpSocket::bind((Family::of(group.ip()).unspecified(), group.port())))??;
@@ -43,7 +43,7 @@ impl GroupSocket {
     }
 
     /// Opens a socket and joins the group. Dropping it leaves the group.
-    pub(super) fn join(pod: &Netns, group: &str) -> Result<Self> {
+    pub(crate) fn join(pod: &Netns, group: &str) -> Result<Self> {
         let this = Self::open(pod, group)?;
         match this.group.ip() {
             IpAddr::V4(it) => this.socket.join_multicast_v4(&it, &Ipv4Addr::UNSPECIFIED),
@@ -53,7 +53,7 @@ impl GroupSocket {
     }
 
     /// Sends a datagram, and returns its payload.
-    pub(super) fn send(&self, len: usize) -> Result<Vec<u8>> {
+    pub(crate) fn send(&self, len: usize) -> Result<Vec<u8>> {
         let payload = NEXT_DATAGRAM
             .fetch_add(1, Ordering::Relaxed)
             .to_be_bytes()
@@ -66,7 +66,7 @@ impl GroupSocket {
     }
 
     /// Returns the queued datagrams.
-    pub(super) fn drain(&self) -> Result<Vec<Vec<u8>>> {
+    pub(crate) fn drain(&self) -> Result<Vec<Vec<u8>>> {
         let mut buffer = [0; 2048];
         self.socket.set_nonblocking(true)?;
         let all = std::iter::from_fn(|| {
@@ -79,7 +79,7 @@ impl GroupSocket {
 
     /// Waits until all members get an empty datagram.
     #[track_caller]
-    pub(super) fn wait_reaches(&self, members: &[Self]) -> Result<Duration> {
+    pub(crate) fn wait_reaches(&self, members: &[Self]) -> Result<Duration> {
         let mut waiting = Vec::from_iter(members.iter().enumerate());
         members.iter().try_for_each(|it| it.drain().map(drop))?;
         wait_until(
@@ -95,7 +95,7 @@ impl GroupSocket {
     }
 
     /// Checks that each member gets each of `count` datagrams exactly once. Returns their source.
-    pub(super) fn deliver(&self, members: &[Self], count: usize, len: usize) -> Result<IpAddr> {
+    pub(crate) fn deliver(&self, members: &[Self], count: usize, len: usize) -> Result<IpAddr> {
         let (mut buffer, mut source) = (vec![0; len + 1], None);
         for _ in 0..count {
             let payload = self.send(len)?;
@@ -116,18 +116,18 @@ impl GroupSocket {
     }
 
     /// Fails if a datagram of [`Self::deliver`] has arrived.
-    pub(super) fn ensure_silent(&self) -> Result {
+    pub(crate) fn ensure_silent(&self) -> Result {
         ensure!(self.drain()?.concat().is_empty(), "unexpected datagrams to {}", self.group);
         Ok(())
     }
 }
 
-pub(super) fn join_all(pods: &[Pod], group: &str) -> Result<Vec<GroupSocket>> {
+pub(crate) fn join_all(pods: &[Pod], group: &str) -> Result<Vec<GroupSocket>> {
     pods.iter().map(|it| GroupSocket::join(&it.netns(), group)).collect()
 }
 
 /// Checks that the first pod reaches the others through all [`GROUPS`], also with fragments.
-pub(super) fn verify_all_groups(pods: &[Pod]) -> Result {
+pub(crate) fn verify_all_groups(pods: &[Pod]) -> Result {
     for group in GROUPS {
         let all = join_all(pods, group)?;
         all[0].wait_reaches(&all[1..])?;
@@ -143,11 +143,11 @@ pub(super) fn verify_all_groups(pods: &[Pod]) -> Result {
 
 /// Waits until a node's kernel has this many rules that copy datagrams.
 /// The timeout is shorter than that of a membership, so a missed leave fails.
-pub(super) fn wait_copy_rules(node: &Node, count: usize) -> Result<Duration> {
+pub(crate) fn wait_copy_rules(node: &Node, count: usize) -> Result<Duration> {
     wait_copy_rules_within(node, count, WAIT_TIMEOUT)
 }
 
-pub(super) fn wait_copy_rules_within(
+pub(crate) fn wait_copy_rules_within(
     node: &Node,
     count: usize,
     timeout: Duration,
