@@ -82,8 +82,8 @@ pub struct FlowsArgs {
     /// Show only traffic that network policy denied in the last 10 minutes
     #[arg(long)]
     pub refused: bool,
-    /// Maximum number of flows to show, up to 2000 [default: 100, or 2000 with --follow]
-    #[arg(long, value_parser = value_parser!(u64).range(1..=MAX_FLOWS as u64))]
+    /// Maximum number of flows to show, up to 2000 [default: 100]
+    #[arg(long, value_parser = value_parser!(u64).range(1..=MAX_FLOWS as u64), conflicts_with = "follow")]
     pub limit: Option<u64>,
     #[command(flatten)]
     pub output: OutputArg,

@@ -141,6 +141,8 @@ fn implied_flags(invocation: &Invocation, command: Option<&Cmd>) -> Vec<String> 
         let has_scope = args.all || args.node.is_some() || invocation.node.is_some();
         if !has_scope && (args.follow || args.has_filter_flags()) {
             flags.push("--all".to_owned());
+        } else if !has_scope && (args.refused || args.pod.is_some()) {
+            warn("these are the flows of only one node: add --all, or choose a node with --node");
         }
     }
     if follows_flows(invocation, command) && !invocation.has_flag("--until-eof") {
