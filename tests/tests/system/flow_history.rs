@@ -95,6 +95,7 @@ fn suggested_policies_allow_only_the_recorded_flows_and_survive_a_restart() -> R
     dial(&db, gateway, ECHO_PORT)?;
     // The API server never learns the address of this pod.
     let uid = lab.bind("shop", "backup-29974680-abcde", 3, &[("job-name", "backup-29974680")])?;
+    lab.converge()?;
     let job = lab.attach("shop", "backup-29974680-abcde", 3, &uid)?;
     dial(&job, db.address, 80)?;
     lab.remove("shop", "backup-29974680-abcde", &job)?;
@@ -243,11 +244,15 @@ fn costs_with_fifty_thousand_connections() -> Result {
             "-w",
             "net.netfilter.nf_conntrack_udp_timeout=900",
         ])?;
-        for client in 20_000..20_050 {
-            let socket =
-                netns(&lab.pods["shop/web"]).run(|| UdpSocket::bind(("0.0.0.0", client)))??;
-            (10_000..11_000).try_for_each(|port| {
-                socket.send_to(b"x", (lab.pods["shop/cache"].address, port)).map(drop)
+        // Each flow has a record for its client and one for its server, so this almost fills the history.
+        for ([from, to], client) in [["shop/web", "shop/cache"], ["shop/cache", "shop/web"]]
+            .into_iter()
+            .cycle()
+            .zip(20_000..20_025)
+        {
+            let socket = netns(&lab.pods[from]).run(|| UdpSocket::bind(("0.0.0.0", client)))??;
+            (10_000..12_000).try_for_each(|port| {
+                socket.send_to(b"x", (lab.pods[to].address, port)).map(drop)
             })?;
         }
     }
@@ -261,5 +266,5 @@ fn costs_with_fifty_thousand_connections() -> Result {
             lab.cluster.node(1).agent()?.peak_kib()
         );
     }
-    wait_for_output(labs[1].cluster.node(1), "policy check", 0, &["Checked 1000 flows"])
+    wait_for_output(labs[1].cluster.node(1), "policy check", 0, &["Checked 4000 flows"])
 }
