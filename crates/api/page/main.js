@@ -223,7 +223,7 @@ function navigate() {
   }
   const searchesPods = view === "node" || view === "flows";
   searchField.value = view === "node" ? "" : argument;
-  searchField.placeholder = searchesPods ? "Pod, Service or namespace" : "Node or condition";
+  searchField.placeholder = searchesPods ? "Pod or Service" : "Node or condition";
   if (view === "load-balancer") searchField.placeholder = "IP, Service or owner";
   if (view === "workloads") {
     searchField.placeholder = "Workload or Service";

@@ -13,6 +13,28 @@ fn save_screenshot(page: &mut Browser, name: &str) -> Result {
     Ok(std::fs::write(manifest::path(&format!("docs/ui/{name}.png")), page.screenshot()?)?)
 }
 
+/// Saves every view in two sizes to `target/pictures`, for a visual review.
+fn save_all_views(page: &mut Browser) -> Result {
+    let directory = manifest::path("target/pictures");
+    std::fs::create_dir_all(&directory)?;
+    for (view, text) in [
+        ("Workloads", "FLOW_HISTORY"),
+        ("Nodes", "via"),
+        ("Matrix", "Paths"),
+        ("Addresses", "10.32."),
+        ("Conditions", "Silent"),
+        ("Flows", "shop/web"),
+    ] {
+        page.click("nav a", view)?;
+        for width in [380, 1100] {
+            page.set_screen(width, 760, "light")?;
+            page.wait_text("main", &[text])?;
+            std::fs::write(directory.join(format!("{view}-{width}.png")), page.screenshot()?)?;
+        }
+    }
+    Ok(())
+}
+
 #[test]
 #[ignore = "writes into docs: make pictures"]
 fn generate_workload_screenshots() -> Result {
@@ -53,6 +75,7 @@ fn generate_screenshots() -> Result {
     page.wait_text("[aria-label=Pods]", &["denied"])?;
     page.wait_text("[aria-label=Flows]", &["denied", "shop/web"])?;
     save_screenshot(&mut page, "node")?;
+    save_all_views(&mut page)?;
     stream.stop()?;
     save_screenshot(&mut large::open_synthetic_ui()?.0, "large")
 }
