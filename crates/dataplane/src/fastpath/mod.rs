@@ -176,6 +176,10 @@ impl FastPath {
         };
         if self.enabled && self.program_config.replace(desired) != Some(desired) {
             self.flows.replace(None, Vec::new(), None);
+            // Dropping a pending request deletes its files, so that must precede the new request.
+            if matches!(self.load_state, LoadState::Requested(_)) {
+                self.load_state = LoadState::Off(String::new());
+            }
             self.load_state = LoadState::start(desired, self.run_dir.as_deref(), &self.flows);
             self.filters.in_sync = false;
         }

@@ -568,13 +568,18 @@ fn for_an_agent_without_the_right_capability_the_plugin_loads_the_programs() -> 
     Ok(())
 }
 
-/// containerd 1 calls the plugin only for ADD and DEL.
+/// containerd 1 calls the plugin only for ADD and DEL. With IPv6, the agent replaces its first request.
 #[test]
 fn the_first_pod_after_a_start_has_the_plugin_load_the_programs() -> Result {
-    let mut cluster = Cluster::builder().nodes(1).stopped().start()?;
-    start_without_capabilities(&mut cluster, "-bpf,-sys_admin,-perfmon")?;
-    let _pods = cluster.add_pods(1)?;
-    wait_until("the fast path", WAIT_TIMEOUT, || is_fast_path_on(cluster.node(1))).map(drop)
+    for range in ["10.32.0.0/12", "10.32.0.0/12,fd00:77::/48"] {
+        let mut cluster = Cluster::builder().nodes(1).range(range).stopped().start()?;
+        start_without_capabilities(&mut cluster, "-bpf,-sys_admin,-perfmon")?;
+        let _pods = cluster.add_pods(1)?;
+        wait_until(&format!("the fast path with {range}"), WAIT_TIMEOUT, || {
+            is_fast_path_on(cluster.node(1))
+        })?;
+    }
+    Ok(())
 }
 
 /// Without `PERFMON`, the verifier is stricter. Linux 6.1 then rejects weft's programs, and the
