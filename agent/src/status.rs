@@ -147,6 +147,7 @@ impl StatusReporter {
         let own = (self.dataplane.mtu(), self.config.encryption);
         all.extend(peer_diagnostics::mtu_mismatch_condition(&view, self.me, own));
         all.extend(self.policy.feed_conditions());
+        all.extend(self.kubernetes.iter().flat_map(|context| context.kube.watch_conditions()));
         all.extend(self.services.iter().flat_map(|proxy| proxy.conditions()));
         all.extend(self.balancer.iter().flat_map(|balancer| balancer.conditions()));
         all.extend(self.multicast.iter().flat_map(Multicast::conditions));

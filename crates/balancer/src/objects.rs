@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
-use weft_kube::watch::Versioned;
+use weft_kube::watch::Watched;
 
 /// The type of the condition that marks a Service whose address weft has assigned.
 pub(crate) const ASSIGNED_CONDITION: &str = "weft.io/AddressAssigned";
@@ -236,14 +236,11 @@ pub(crate) struct NodeSpec {
     pub unschedulable: bool,
 }
 
-impl<Spec: Default, Status: Default> Versioned for Object<Spec, Status> {
-    fn version(&self) -> &str {
-        &self.metadata.resource_version
-    }
-}
+impl Watched for Service {}
+impl Watched for EndpointSlice {}
+/// Pods and namespaces. Without their labels, a pod could escape an EgressIP. An unknown pod cannot.
+impl Watched for Object {}
 
-impl Versioned for EndpointSlice {
-    fn version(&self) -> &str {
-        &self.metadata.resource_version
-    }
+impl Watched for Node {
+    const KEEP_IF_UNDECODABLE: bool = true;
 }

@@ -21,6 +21,10 @@ pub(crate) const API_VERSION: &str = "weft.io/v1alpha1";
 
 pub(crate) type Resource = Object<serde_json::Value, ResourceStatus>;
 
+impl weft_kube::watch::Watched for Resource {
+    const KEEP_IF_UNDECODABLE: bool = true;
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ResourceStatus {

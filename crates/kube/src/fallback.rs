@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body as Answer, to_bytes};
+use futures_util::TryStreamExt;
 use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue, USER_AGENT};
 use hyper::{StatusCode, Uri};
 use hyper_util::client::legacy;
@@ -27,6 +28,7 @@ use tokio::task::JoinSet;
 use tower::{BoxError, Service};
 
 use super::error::NoConnection;
+use super::json_filter::JsonFilter;
 use super::outage::{OutageEndSignal, Outages};
 use super::{error, retry_after, timing};
 use weft_host::lock;
@@ -374,9 +376,18 @@ where
                 connectivity.mark_suspect();
                 return embed_retry_after(response).await;
             }
-            Ok(response)
+            Ok(if status.is_success() { filter_json(response) } else { response })
         })
     }
+}
+
+/// Passes the response's body through a [`JsonFilter`].
+fn filter_json(mut response: hyper::Response<Answer>) -> hyper::Response<Answer> {
+    response.headers_mut().remove(CONTENT_LENGTH);
+    let mut filter = JsonFilter::default();
+    response.map(|body| {
+        Answer::from_stream(body.into_data_stream().map_ok(move |chunk| filter.apply(&chunk)))
+    })
 }
 
 /// Copies the `Retry-After` header into the response body, where the client library can see it.

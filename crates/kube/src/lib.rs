@@ -24,6 +24,7 @@ pub mod events;
 mod fallback;
 pub mod host_pods;
 mod internal_ips;
+mod json_filter;
 mod key;
 mod kubeconfig;
 mod kubernetes_uid;
@@ -60,7 +61,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{KubernetesRequests, KubernetesStatus};
+use weft_proto::api::{Condition, KubernetesRequests, KubernetesStatus};
 
 use fallback::Connectivity;
 use request_stats::RequestStats;
@@ -86,6 +87,7 @@ struct Inner {
     node: String,
     depends_on_own_proxy: bool,
     stats: Mutex<RequestStats>,
+    watches: watch::WatchRegistry,
 }
 
 impl Kube {
@@ -106,6 +108,7 @@ impl Kube {
             depends_on_own_proxy: config.service_proxy == ServiceProxyMode::On
                 && config.kubernetes.service_address_in_use().is_some(),
             stats: Mutex::new(RequestStats::new(Instant::now())),
+            watches: watch::WatchRegistry::default(),
         };
         Ok(Some(Self { inner: Arc::new(inner) }))
     }
@@ -122,8 +125,18 @@ impl Kube {
         let count = move |verb, resource, outcome: watch::Outcome<'_>| {
             counter.count_request(verb, resource, &outcome.code());
         };
-        watch::ObservedClient::new(self.client(), Arc::new(count))
+        self.observed_client(Arc::new(count))
+    }
+
+    fn observed_client(&self, observer: watch::RequestObserver) -> watch::ObservedClient {
+        watch::ObservedClient::new(self.client(), observer)
             .with_outage_end_signal(self.outage_end_signal())
+            .with_registry(self.inner.watches.clone())
+    }
+
+    /// Returns the conditions for stalled watches and for objects that cannot be decoded.
+    pub fn watch_conditions(&self) -> Vec<Condition> {
+        self.inner.watches.conditions(tokio::time::Instant::now())
     }
 
     /// Returns the name of this node's Node object.

@@ -18,7 +18,7 @@ use weft_proto::id::ClusterId;
 
 use super::departed::Nodes;
 use super::node::{CLUSTER, Node};
-use super::watch::{Collection, ObservedClient, Outcome, Update, Versioned, list_and_watch};
+use super::watch::{Collection, Outcome, Update, Watched, list_and_watch};
 use super::{ApiPermission, Kube, KubeError, timing};
 use weft_host::lock;
 
@@ -107,7 +107,6 @@ pub struct WatchedNode {
 #[serde(default, rename_all = "camelCase")]
 struct Metadata {
     name: String,
-    resource_version: String,
     deletion_timestamp: Option<String>,
     labels: Option<Labels>,
 }
@@ -137,10 +136,9 @@ impl Metadata {
     }
 }
 
-impl Versioned for WatchedNode {
-    fn version(&self) -> &str {
-        &self.metadata.resource_version
-    }
+impl Watched for WatchedNode {
+    /// A deletion would evict the node.
+    const KEEP_IF_UNDECODABLE: bool = true;
 }
 
 fn insert_node(nodes: &mut Nodes, node: WatchedNode) {
@@ -203,8 +201,7 @@ impl Kube {
                 apply(&mut lock(nodes), &mut pending, update);
             }
         };
-        let client = ObservedClient::new(self.client(), Arc::new(observer))
-            .with_outage_end_signal(self.outage_end_signal());
+        let client = self.observed_client(Arc::new(observer));
         tokio::join!(list_and_watch(client, collection, update, |update| update), listen);
     }
 
@@ -347,7 +344,6 @@ mod tests {
         assert_eq!(play(Update::Alive(None)), (true, "a b".into()));
         assert_eq!(play(Update::End("9".into())), (true, "b".into()));
         assert_eq!(play(Update::Deleted(named("b"))), (true, String::new()));
-        assert_eq!(named("a").version(), "7");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! that a bad value cannot fail the list that contains the object.
 
 use serde::{Deserialize, Deserializer};
-use weft_kube::watch::Versioned;
+use weft_kube::watch::Watched;
 
 /// An API object with a `spec` and a `status`.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -25,7 +25,6 @@ pub(crate) struct Metadata {
     pub namespace: String,
     pub name: String,
     pub uid: String,
-    pub resource_version: String,
     pub creation_timestamp: Option<String>,
     pub deletion_timestamp: Option<String>,
     pub labels: Labels,
@@ -205,14 +204,11 @@ fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
-impl<Spec: Default, Status: Default> Versioned for Object<Spec, Status> {
-    fn version(&self) -> &str {
-        &self.metadata.resource_version
-    }
-}
+impl Watched for Service {}
+impl Watched for EndpointSlice {}
+impl Watched for ServiceCidr {}
 
-impl Versioned for EndpointSlice {
-    fn version(&self) -> &str {
-        &self.metadata.resource_version
-    }
+impl Watched for Node {
+    /// A deletion would fail the node's health check.
+    const KEEP_IF_UNDECODABLE: bool = true;
 }

@@ -136,6 +136,7 @@ reasons! {
         NodeAddress,
         NodeGone,
         NodeMissing,
+        ObjectUndecodable [SeenByAll],
         OldNetwork,
         OlderVersion,
         OpenMesh,
@@ -168,6 +169,7 @@ reasons! {
         UnknownVariable,
         VirtualIpConflict,
         VirtualIpUnannounced,
+        WatchStalled,
     }
     // Also in the order in which they must be fixed.
     Effect {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kube::Client;
 
 use super::super::{OutageEndSignal, timing};
-use super::Failure;
+use super::{Failure, WatchRegistry};
 
 /// The outcome of a request.
 #[derive(Debug, Clone, Copy)]
@@ -41,12 +41,20 @@ pub struct ObservedClient {
     observer: RequestObserver,
     agent_count: Arc<dyn Fn() -> usize + Send + Sync>,
     outage_end: Option<OutageEndSignal>,
+    pub(super) watches: WatchRegistry,
 }
 
 impl ObservedClient {
     /// Wraps `client`. Does not send any request.
     pub fn new(client: Client, observer: RequestObserver) -> Self {
-        Self { client, observer, agent_count: Arc::new(|| 0), outage_end: None }
+        let watches = WatchRegistry::default();
+        Self { client, observer, agent_count: Arc::new(|| 0), outage_end: None, watches }
+    }
+
+    /// Reports the health of this client's watches in `watches`.
+    #[must_use]
+    pub(crate) fn with_registry(self, watches: WatchRegistry) -> Self {
+        Self { watches, ..self }
     }
 
     /// Makes a backoff end early when `outage_end` signals that the server has recovered.

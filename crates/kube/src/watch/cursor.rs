@@ -15,7 +15,12 @@ const FAST_RETRY_PERIOD: Duration = Duration::from_secs(30);
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of objects per page of a list.
 const MAX_PAGE_SIZE: u32 = 500;
+/// Minimum number of objects per page, unless the objects are too large for it.
 const MIN_PAGE_SIZE: u32 = 30;
+/// Maximum size of a page with several objects. It bounds the memory that large objects can take.
+pub(super) const MAX_PAGE_BYTES: u64 = 32 << 20;
+/// The factor by which the page size shrinks and grows.
+const PAGE_SIZE_STEP: u32 = 4;
 /// Response time for one page of a list below which the page size is increased.
 const FAST_PAGE_LATENCY: Duration = Duration::from_secs(5);
 
@@ -59,6 +64,8 @@ pub(crate) struct Cursor {
     continue_token: Option<String>,
     /// Number of objects to request per page.
     page_size: u32,
+    /// Whether the current list has turned out too large for one response.
+    needs_pages: bool,
     /// Whether a list has ever completed. After that, lists must bypass the server's cache, which
     /// could be older than the known state.
     complete: bool,
@@ -82,6 +89,7 @@ impl Cursor {
             resource_version: None,
             continue_token: None,
             page_size: MAX_PAGE_SIZE,
+            needs_pages: false,
             complete: false,
             needs_version_check: false,
             failures: 0,
@@ -119,14 +127,33 @@ impl Cursor {
         self.page_size
     }
 
-    /// Adapts the page size to how long the last page took. `None` means that it timed out; over a
-    /// slow link, a page of that size would never arrive in time.
-    pub(crate) fn adapt_page_size(&mut self, time: Option<Duration>) {
-        self.page_size = match time {
-            None => (self.page_size / 4).max(MIN_PAGE_SIZE),
-            Some(time) if time < FAST_PAGE_LATENCY => (self.page_size * 4).min(MAX_PAGE_SIZE),
-            Some(_) => self.page_size,
-        };
+    /// Returns true if even a collection that is normally small must be listed in pages.
+    pub(crate) fn needs_pages(&self) -> bool {
+        self.needs_pages
+    }
+
+    /// Returns the size at which a response is abandoned. A single object is always read.
+    pub(crate) fn max_page_bytes(&self) -> u64 {
+        if self.needs_pages && self.page_size == 1 { u64::MAX } else { MAX_PAGE_BYTES }
+    }
+
+    /// Shrinks the pages because the server has not begun to respond in time.
+    pub(crate) fn record_slow_page(&mut self) {
+        let floor = self.page_size.min(MIN_PAGE_SIZE);
+        self.page_size = (self.page_size / PAGE_SIZE_STEP).max(floor);
+    }
+
+    /// Shrinks the pages because a response was too large for the memory limit, or for a slow link.
+    pub(crate) fn record_oversized_page(&mut self) {
+        self.needs_pages = true;
+        self.page_size = (self.page_size / PAGE_SIZE_STEP).max(1);
+    }
+
+    /// Grows the pages if the last one was quick and small.
+    pub(crate) fn record_page_cost(&mut self, time: Duration, bytes: u64) {
+        if time < FAST_PAGE_LATENCY && bytes < MAX_PAGE_BYTES / u64::from(PAGE_SIZE_STEP) {
+            self.page_size = (self.page_size * PAGE_SIZE_STEP).min(MAX_PAGE_SIZE);
+        }
     }
 
     /// Records a received page. Returns true if it was the last one.
@@ -136,6 +163,7 @@ impl Cursor {
         if self.continue_token.is_none() {
             self.resource_version = Some(version.to_owned());
             (self.complete, self.needs_version_check) = (true, false);
+            self.needs_pages = false;
         }
         self.continue_token.is_none()
     }
@@ -146,6 +174,13 @@ impl Cursor {
         if !version.is_empty() {
             self.resource_version = Some(version.to_owned());
         }
+    }
+
+    /// Forgets the position, so that a new list follows.
+    pub(crate) fn restart_list(&mut self) {
+        (self.resource_version, self.continue_token) = (None, None);
+        // Bypass the cache next time, because it may be the source of the stale version.
+        self.complete = true;
     }
 
     fn reset_failures(&mut self) {
@@ -168,9 +203,7 @@ impl Cursor {
         let jitter = 0.5 + random.clamp(0.0, 1.0);
         self.needs_version_check |= matches!(failure, Failure::Unavailable(_));
         if matches!(failure, Failure::Expired(_) | Failure::Absent) {
-            (self.resource_version, self.continue_token) = (None, None);
-            // Bypass the cache next time, because it may be the source of the stale version.
-            self.complete = true;
+            self.restart_list();
         }
         self.failures = self.failures.saturating_add(1);
         if !matches!(failure, Failure::Forbidden(_)) {
@@ -260,11 +293,14 @@ mod tests {
             let time = Duration::from_millis(u64::from(cursor.page_size()) * 200);
             let arrived = time < Duration::from_secs(45);
             left -= if arrived { cursor.page_size().min(left) } else { 0 };
-            cursor.adapt_page_size(arrived.then_some(time));
+            match arrived {
+                true => cursor.record_page_cost(time, 0),
+                false => cursor.record_slow_page(),
+            }
         }
-        (0..9).for_each(|_| cursor.adapt_page_size(None));
+        (0..9).for_each(|_| cursor.record_slow_page());
         assert_eq!(cursor.page_size(), MIN_PAGE_SIZE);
-        (0..9).for_each(|_| cursor.adapt_page_size(Some(Duration::ZERO)));
+        (0..9).for_each(|_| cursor.record_page_cost(Duration::ZERO, 0));
         assert_eq!(cursor.page_size(), MAX_PAGE_SIZE, "the server was only busy");
     }
 

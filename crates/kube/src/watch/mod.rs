@@ -3,22 +3,31 @@
 
 mod client;
 mod cursor;
+mod decode;
+mod health;
 mod progress;
+#[cfg(test)]
+mod tests;
 
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use futures_util::TryStreamExt;
+use futures_util::{AsyncReadExt, TryStreamExt};
 use kube::core::params::{ListParams, WatchParams};
 use kube::core::{ObjectList, PartialObjectMeta, Request, WatchEvent};
-use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
+use weft_host::lock;
 
 pub use client::{ObservedClient, Outcome, RequestObserver};
 pub use cursor::Failure;
+pub use decode::Watched;
+pub(crate) use health::WatchRegistry;
 pub use progress::ListProgress;
 
 use self::cursor::{Cursor, Query};
+use self::decode::{Decoded, ObjectState};
+use self::health::WatchHealth;
 use super::{KubeError, format_error_chain, timing};
 
 /// Maximum delay between attempts to watch a [paged](Collection::paged) collection.
@@ -109,35 +118,29 @@ pub enum Update<T> {
     Failed(Failure),
 }
 
-/// An object whose resource version advances the position of a watch.
-pub trait Versioned {
-    /// Returns `metadata.resourceVersion`.
-    fn version(&self) -> &str;
-}
-
 /// Lists and watches `collection`, and sends the updates to `sender` until its receiver is dropped.
-pub async fn list_and_watch<T, M>(
+pub async fn list_and_watch<T: Watched, M: Send>(
     api: ObservedClient,
-    mut collection: Collection,
+    collection: Collection,
     sender: mpsc::Sender<M>,
     wrap: impl Fn(Update<T>) -> M,
-) where
-    T: DeserializeOwned + Clone + Versioned + Send + 'static,
-    M: Send,
-{
-    let mut cursor = Cursor::new(collection.max_backoff);
+) {
+    let mut watcher = Watcher {
+        cursor: Cursor::new(collection.max_backoff),
+        health: api.watches.register(collection.resource),
+        api,
+        collection,
+    };
+    let output = Output { sender, wrap };
     // True if the last response said that the other API version is not served.
     let mut switched = false;
     loop {
-        let result = match cursor.next_query() {
-            Query::List { page, any } => {
-                list(&api, &collection, &mut cursor, page, any, &sender, &wrap).await
-            }
-            Query::Watch { from } => {
-                watch(&api, &collection, &mut cursor, &from, &sender, &wrap).await
-            }
-            Query::Version => check_version(&api, &mut cursor).await,
+        let result = match watcher.cursor.next_query() {
+            Query::List { page, any } => watcher.list(page, any, &output).await,
+            Query::Watch { from } => watcher.watch(&from, &output).await,
+            Query::Version => check_version(&watcher.api, &mut watcher.cursor).await,
         };
+        let Watcher { api, collection, cursor, health } = &mut watcher;
         // The position is valid for both API versions, because they serve the same objects.
         let absent = matches!(result, Err(Stop::Failed(Failure::Absent)));
         switched = absent && collection.switch_version() && !switched;
@@ -154,8 +157,12 @@ pub async fn list_and_watch<T, M>(
             Err(Stop::Closed) => return,
             Err(Stop::Failed(failure)) => {
                 let pause = cursor.record_failure(&failure, api.agent_count(), rand::random());
+                let should_relist = lock(health).record_failure(&failure, Instant::now());
+                if should_relist {
+                    cursor.restart_list();
+                }
                 tracing::debug!(path = collection.path, ?failure, ?pause, "API request failed");
-                if sender.send(wrap(Update::Failed(failure.clone()))).await.is_err() {
+                if output.send(Update::Failed(failure.clone())).await.is_err() {
                     return;
                 }
                 api.back_off(&failure, pause).await;
@@ -185,53 +192,182 @@ impl From<Failure> for Stop {
     }
 }
 
-async fn send<M>(sender: &mpsc::Sender<M>, message: M) -> Result<(), Stop> {
-    sender.send(message).await.map_err(|_| Stop::Closed)
+/// The consumer of a watch.
+struct Output<M, Wrap> {
+    sender: mpsc::Sender<M>,
+    wrap: Wrap,
 }
 
-async fn list<T, M>(
-    api: &ObservedClient,
-    collection: &Collection,
-    cursor: &mut Cursor,
-    page: Option<String>,
-    any: bool,
-    sender: &mpsc::Sender<M>,
-    wrap: &impl Fn(Update<T>) -> M,
-) -> Result<Completion, Stop>
-where
-    T: DeserializeOwned + Clone + Versioned,
-{
-    let first = page.is_none();
-    let mut params = ListParams { continue_token: page, ..ListParams::default() };
-    params.field_selector.clone_from(&collection.fields);
-    params.label_selector.clone_from(&collection.labels);
-    if collection.large {
-        params = params.limit(cursor.page_size());
-    } else if any {
-        params = params.match_any();
+impl<M, Wrap> Output<M, Wrap> {
+    async fn send<T>(&self, update: Update<T>) -> Result<(), Stop>
+    where
+        Wrap: Fn(Update<T>) -> M,
+    {
+        self.sender.send((self.wrap)(update)).await.map_err(|_| Stop::Closed)
     }
-    let request = Request::new(collection.path);
-    let request = match collection.metadata_only {
-        true => request.list_metadata(&params),
-        false => request.list(&params),
+}
+
+/// Sends the requests for one collection.
+struct Watcher {
+    api: ObservedClient,
+    collection: Collection,
+    cursor: Cursor,
+    health: Arc<Mutex<WatchHealth>>,
+}
+
+impl Watcher {
+    async fn list<T: Watched, M>(
+        &mut self,
+        page: Option<String>,
+        any: bool,
+        output: &Output<M, impl Fn(Update<T>) -> M>,
+    ) -> Result<Completion, Stop> {
+        let is_first = page.is_none();
+        let Some(body) = self.fetch_page(page, any).await? else { return Ok(Completion::Normal) };
+        let list: ObjectList<Decoded<T>> = serde_json::from_str(&String::from_utf8_lossy(&body))
+            .map_err(|error| Failure::Unavailable(format!("the list is malformed: {error}")))?;
+        drop(body);
+        lock(&self.health).record_response(Instant::now());
+        let version = list.metadata.resource_version.unwrap_or_default();
+        if is_first {
+            lock(&self.health).clear_objects();
+            output.send(Update::Begin(version.clone())).await?;
+        }
+        let mut items = Vec::with_capacity(list.items.len());
+        for Decoded { key, state, error, .. } in list.items {
+            lock(&self.health).record_object(&key, error.as_deref());
+            if let ObjectState::Present(object) = state {
+                items.push(object);
+            }
+        }
+        output.send(Update::Items(items)).await?;
+        if self.cursor.record_page(&version, list.metadata.continue_.as_deref()) {
+            lock(&self.health).record_list_end();
+            output.send(Update::End(version)).await?;
+        }
+        Ok(Completion::Normal)
+    }
+
+    /// Returns the body of one page, or `None` if it is too large and must be requested in parts.
+    async fn fetch_page(
+        &mut self,
+        page: Option<String>,
+        any: bool,
+    ) -> Result<Option<Vec<u8>>, Failure> {
+        let Self { api, collection, cursor, .. } = self;
+        let mut params = ListParams { continue_token: page, ..ListParams::default() };
+        params.field_selector.clone_from(&collection.fields);
+        params.label_selector.clone_from(&collection.labels);
+        if collection.large || cursor.needs_pages() {
+            params = params.limit(cursor.page_size());
+        } else if any {
+            params = params.match_any();
+        }
+        let request = Request::new(collection.path);
+        let request = match collection.metadata_only {
+            true => request.list_metadata(&params),
+            false => request.list(&params),
+        };
+        let request = request.map_err(|e| build_failure(&e))?;
+        let start = Instant::now();
+        let deadline = start + RESPONSE_TIMEOUT;
+        let response = timeout_at(deadline, api.client.request_stream(request)).await;
+        api.record("list", collection.resource, response.as_ref().ok());
+        let Ok(response) = response else {
+            cursor.record_slow_page();
+            return Err(timeout_failure("a list"));
+        };
+        let stream = std::pin::pin!(response.map_err(|e| classify_error(&e))?);
+        let (mut body, limit) = (Vec::new(), cursor.max_page_bytes());
+        let mut limited = stream.take(limit);
+        let Ok(read) = timeout_at(deadline, limited.read_to_end(&mut body)).await else {
+            cursor.record_oversized_page();
+            return Err(timeout_failure("a list"));
+        };
+        let bytes = read.map_err(|error| Failure::Unavailable(format_error_chain(&error)))? as u64;
+        if bytes == limit {
+            cursor.record_oversized_page();
+            return Ok(None);
+        }
+        cursor.record_page_cost(start.elapsed(), bytes);
+        Ok(Some(body))
+    }
+
+    async fn watch<T: Watched, M>(
+        &mut self,
+        from: &str,
+        output: &Output<M, impl Fn(Update<T>) -> M>,
+    ) -> Result<Completion, Stop> {
+        let Self { api, collection, cursor, health } = self;
+        let seconds = MAX_WATCH_DURATION_S / 2 + rand::random_range(0..MAX_WATCH_DURATION_S / 2);
+        let mut params = WatchParams::default().timeout(seconds);
+        params.field_selector.clone_from(&collection.fields);
+        params.label_selector.clone_from(&collection.labels);
+        let request = Request::new(collection.path);
+        let request = match collection.metadata_only {
+            true => request.watch_metadata(&params, from),
+            false => request.watch(&params, from),
+        };
+        let request = request.map_err(|e| build_failure(&e))?;
+        let (start, mut got_event, mut bookmarks) = (Instant::now(), false, false);
+        let events = api.client.request_events::<Decoded<T>>(request);
+        let response = timeout(RESPONSE_TIMEOUT, events).await;
+        api.record("watch", collection.resource, response.as_ref().ok());
+        let stream =
+            response.map_err(|_| timeout_failure("a watch"))?.map_err(|e| classify_error(&e))?;
+        let mut stream = std::pin::pin!(stream);
+        lock(health).record_response(Instant::now());
+        output.send(Update::Alive(None)).await?;
+        let requested = Duration::from_secs(u64::from(seconds));
+        let limit = requested + Duration::from_secs(10);
+        loop {
+            let left = limit.saturating_sub(start.elapsed());
+            let idle_timeout = if bookmarks { left.min(BOOKMARK_TIMEOUT) } else { left };
+            let event = match timeout(idle_timeout, stream.try_next()).await {
+                Ok(Ok(Some(event))) => event,
+                Ok(Err(e)) => return Err(classify_error(&e).into()),
+                Ok(Ok(None)) if !got_event && start.elapsed() <= MIN_WATCH_DURATION => {
+                    return Err(Failure::Unavailable("a watch ended immediately".to_owned()).into());
+                }
+                // The watch ended or timed out. It restarts from the current position.
+                Ok(Ok(None)) | Err(_) => {
+                    lock(health).record_progress();
+                    let is_early = start.elapsed() < requested;
+                    return Ok(if is_early { Completion::Interrupted } else { Completion::Normal });
+                }
+            };
+            got_event = true;
+            bookmarks |= matches!(event, WatchEvent::Bookmark(_));
+            let (version, update) = convert_event(event, &mut lock(health))?;
+            output.send(update).await?;
+            cursor.record_event(&version);
+        }
+    }
+}
+
+/// Returns the resource version and the update of an event, and records the event in `health`.
+fn convert_event<T>(
+    event: WatchEvent<Decoded<T>>,
+    health: &mut WatchHealth,
+) -> Result<(String, Update<T>), Failure> {
+    let (Decoded { key, version, state, error }, is_deleted) = match event {
+        WatchEvent::Added(object) | WatchEvent::Modified(object) => (object, false),
+        WatchEvent::Deleted(object) => (object, true),
+        WatchEvent::Bookmark(mark) => {
+            health.record_progress();
+            let version = mark.metadata.resource_version;
+            return Ok((version.clone(), Update::Alive(Some(version))));
+        }
+        WatchEvent::Error(status) => return Err(classify_error(&kube::Error::Api(status))),
     };
-    let request = request.map_err(|e| build_failure(&e))?;
-    let start = Instant::now();
-    let response = timeout(RESPONSE_TIMEOUT, api.client.request::<ObjectList<T>>(request)).await;
-    api.record("list", collection.resource, response.as_ref().ok());
-    if !matches!(response, Ok(Err(_))) {
-        cursor.adapt_page_size(response.is_ok().then(|| start.elapsed()));
-    }
-    let list = response.map_err(|_| timeout_failure("a list"))?.map_err(|e| classify_error(&e))?;
-    let version = list.metadata.resource_version.unwrap_or_default();
-    if first {
-        send(sender, wrap(Update::Begin(version.clone()))).await?;
-    }
-    send(sender, wrap(Update::Items(list.items))).await?;
-    if cursor.record_page(&version, list.metadata.continue_.as_deref()) {
-        send(sender, wrap(Update::End(version))).await?;
-    }
-    Ok(Completion::Normal)
+    health.record_progress();
+    health.record_object(&key, error.as_deref().filter(|_| !is_deleted));
+    let update = match state {
+        ObjectState::Present(object) if !is_deleted => Update::Put(object),
+        ObjectState::Present(object) | ObjectState::Absent(object) => Update::Deleted(object),
+        ObjectState::Unidentified => Update::Alive(None),
+    };
+    Ok((version, update))
 }
 
 /// Checks the server's latest resource version with the smallest possible request, the metadata of
@@ -258,71 +394,6 @@ async fn check_version(api: &ObservedClient, cursor: &mut Cursor) -> Result<Comp
     let why = "the API server was rolled back to an earlier state";
     tracing::warn!("{why}: listing its current state again");
     Err(Failure::Expired(why.to_owned()).into())
-}
-
-async fn watch<T, M>(
-    api: &ObservedClient,
-    collection: &Collection,
-    cursor: &mut Cursor,
-    from: &str,
-    sender: &mpsc::Sender<M>,
-    wrap: &impl Fn(Update<T>) -> M,
-) -> Result<Completion, Stop>
-where
-    T: DeserializeOwned + Clone + Versioned + Send + 'static,
-{
-    let seconds = MAX_WATCH_DURATION_S / 2 + rand::random_range(0..MAX_WATCH_DURATION_S / 2);
-    let mut params = WatchParams::default().timeout(seconds);
-    params.field_selector.clone_from(&collection.fields);
-    params.label_selector.clone_from(&collection.labels);
-    let request = Request::new(collection.path);
-    let request = match collection.metadata_only {
-        true => request.watch_metadata(&params, from),
-        false => request.watch(&params, from),
-    };
-    let request = request.map_err(|e| build_failure(&e))?;
-    let (start, mut got_event, mut bookmarks) = (Instant::now(), false, false);
-    let response = timeout(RESPONSE_TIMEOUT, api.client.request_events::<T>(request)).await;
-    api.record("watch", collection.resource, response.as_ref().ok());
-    let stream =
-        response.map_err(|_| timeout_failure("a watch"))?.map_err(|e| classify_error(&e))?;
-    let mut stream = std::pin::pin!(stream);
-    send(sender, wrap(Update::Alive(None))).await?;
-    let requested = Duration::from_secs(u64::from(seconds));
-    let limit = requested + Duration::from_secs(10);
-    let ended =
-        || if start.elapsed() < requested { Completion::Interrupted } else { Completion::Normal };
-    loop {
-        let left = limit.saturating_sub(start.elapsed());
-        let idle_timeout = if bookmarks { left.min(BOOKMARK_TIMEOUT) } else { left };
-        let event: WatchEvent<T> = match timeout(idle_timeout, stream.try_next()).await {
-            // Timed out. Restart the watch from the current position.
-            Err(_) => return Ok(ended()),
-            Ok(Err(e)) => return Err(classify_error(&e).into()),
-            Ok(Ok(None)) if got_event || start.elapsed() > MIN_WATCH_DURATION => return Ok(ended()),
-            Ok(Ok(None)) => {
-                return Err(Failure::Unavailable("a watch ended immediately".to_owned()).into());
-            }
-            Ok(Ok(Some(event))) => event,
-        };
-        got_event = true;
-        let (version, update) = match event {
-            WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                (object.version().to_owned(), Update::Put(object))
-            }
-            WatchEvent::Deleted(object) => (object.version().to_owned(), Update::Deleted(object)),
-            WatchEvent::Bookmark(mark) => {
-                bookmarks = true;
-                let version = mark.metadata.resource_version;
-                (version.clone(), Update::Alive(Some(version)))
-            }
-            WatchEvent::Error(status) => {
-                return Err(classify_error(&kube::Error::Api(status)).into());
-            }
-        };
-        send(sender, wrap(update)).await?;
-        cursor.record_event(&version);
-    }
 }
 
 fn build_failure(error: &kube::core::request::Error) -> Failure {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
+use weft_kube::watch::Watched;
 
 use crate::feed::trimmed_objects::Trim;
 
@@ -20,20 +21,35 @@ pub(super) struct Item<T> {
     pub(super) body: Result<(T, Arc<str>), String>,
 }
 
-impl<'de, T: DeserializeOwned + Trim> Deserialize<'de> for Item<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let value = Value::deserialize(from)?;
-        let meta = |field: &str| {
-            value.get("metadata").and_then(|m| m.get(field)?.as_str()).unwrap_or_default()
-        };
+impl<T: DeserializeOwned + Trim> Item<T> {
+    fn parse(value: &Value) -> Self {
+        let meta = |field: &str| value["metadata"][field].as_str().unwrap_or_default();
         let key = match (meta("namespace"), meta("name")) {
             ("", name) => name.into(),
             (namespace, name) => format!("{namespace}/{name}").into(),
         };
         let version = meta("resourceVersion").to_owned();
-        let body = T::deserialize(&value).map_err(|e| e.to_string());
-        let body = body.map(|body| (body, T::trim(&value).to_string().into()));
-        Ok(Self { key, version, body })
+        let body = T::deserialize(value).map_err(|e| e.to_string());
+        let body = body.map(|body| (body, T::trim(value).to_string().into()));
+        Self { key, version, body }
+    }
+}
+
+impl<'de, T: DeserializeOwned + Trim> Deserialize<'de> for Item<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Ok(Self::parse(&Value::deserialize(from)?))
+    }
+}
+
+impl<T: DeserializeOwned + Trim + Clone + Send + 'static> Watched for Item<T> {
+    /// Without its labels, a pod could escape a policy. An unknown pod cannot.
+    const KEEP_IF_UNDECODABLE: bool = T::IS_POLICY;
+
+    fn decode(object: &Value) -> Result<Self, serde_json::Error> {
+        match Self::parse(object) {
+            Self { body: Err(why), .. } => Err(serde::de::Error::custom(why)),
+            item => Ok(item),
+        }
     }
 }
 

@@ -48,7 +48,7 @@ use crate::world::Change;
 use weft_host::lock;
 use weft_host::machine::spawn_in;
 use weft_kube::timing;
-use weft_kube::watch::{self, Collection, ObservedClient, Update, Versioned};
+use weft_kube::watch::{self, Collection, ObservedClient, Update};
 
 pub use cache::cached_pod_addresses;
 pub use cache_writer::CACHE_FILE;
@@ -439,12 +439,6 @@ fn collection(source: Source, node: &str) -> Collection {
         metadata_only: false,
         labels: None,
         max_backoff: MAX_WATCH_BACKOFF,
-    }
-}
-
-impl<T> Versioned for Item<T> {
-    fn version(&self) -> &str {
-        &self.version
     }
 }
 

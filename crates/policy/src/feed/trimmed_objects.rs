@@ -7,6 +7,9 @@ use crate::objects::{ClusterPolicy, MIRROR_ANNOTATION, Namespace, NetworkPolicy,
 
 /// An object type whose JSON can be trimmed.
 pub(super) trait Trim {
+    /// Whether the objects are policies.
+    const IS_POLICY: bool = false;
+
     /// Returns the JSON without irrelevant fields. It parses to the same value as the original.
     fn trim(object: &Value) -> Value;
 }
@@ -93,12 +96,16 @@ impl Trim for Node {
 }
 
 impl Trim for NetworkPolicy {
+    const IS_POLICY: bool = true;
+
     fn trim(policy: &Value) -> Value {
         trim_policy(policy, &[])
     }
 }
 
 impl Trim for ClusterPolicy {
+    const IS_POLICY: bool = true;
+
     fn trim(policy: &Value) -> Value {
         trim_policy(policy, &["generation"])
     }
