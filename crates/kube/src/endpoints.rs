@@ -137,6 +137,16 @@ impl Kube {
     pub fn set_fallback_endpoints(&self, endpoints: &[SocketAddr]) {
         self.inner.connectivity.set_endpoints(endpoints);
     }
+
+    /// Returns the endpoints from [`Self::set_fallback_endpoints`].
+    pub fn fallback_endpoints(&self) -> Vec<SocketAddr> {
+        self.inner.connectivity.endpoints()
+    }
+
+    /// Returns the API server's configured address, or what its host name last resolved to.
+    pub fn configured_addresses(&self) -> Vec<SocketAddr> {
+        self.inner.connectivity.configured_addresses()
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 
 use std::future::{Future, poll_fn};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
@@ -151,12 +151,33 @@ pub(crate) struct Connectivity {
     server: String,
     selector: Arc<Mutex<EndpointSelector>>,
     outages: Arc<Outages>,
+    resolver: DnsResolver,
 }
 
 impl Connectivity {
     /// Creates the connectivity state for the API server with this configured address.
     pub(crate) fn new(server: &str) -> Self {
-        Self { server: server.to_owned(), selector: Arc::default(), outages: Arc::default() }
+        Self {
+            server: server.to_owned(),
+            selector: Arc::default(),
+            outages: Arc::default(),
+            resolver: DnsResolver::default(),
+        }
+    }
+
+    /// Returns the configured address, or what its host name last resolved to.
+    pub(crate) fn configured_addresses(&self) -> Vec<SocketAddr> {
+        let Ok(url) = self.server.parse::<Uri>() else { return Vec::new() };
+        let default_port = if url.scheme_str() == Some("http") { 80 } else { 443 };
+        let port = url.port_u16().unwrap_or(default_port);
+        let literal = url.host().and_then(|host| host.trim_matches(['[', ']']).parse().ok());
+        let ips = literal.map_or_else(|| lock(&self.resolver.last_result).clone(), |ip| vec![ip]);
+        ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect()
+    }
+
+    /// Returns the API server's known endpoints.
+    pub(crate) fn endpoints(&self) -> Vec<SocketAddr> {
+        self.selector().endpoints.clone()
     }
 
     /// Returns a signal that fires when the server recovers from an outage.
@@ -225,8 +246,10 @@ impl Connectivity {
 }
 
 /// Resolves the API server's host name, if its address is not an IP address.
-#[derive(Debug, Clone)]
-struct DnsResolver;
+#[derive(Debug, Clone, Default)]
+struct DnsResolver {
+    last_result: Arc<Mutex<Vec<IpAddr>>>,
+}
 
 impl Service<Name> for DnsResolver {
     type Response = std::vec::IntoIter<SocketAddr>;
@@ -239,8 +262,13 @@ impl Service<Name> for DnsResolver {
 
     fn call(&mut self, name: Name) -> Self::Future {
         static LOOKUPS: Resolver = Resolver::new();
-        // The connector sets the port.
-        Box::pin(async move { LOOKUPS.resolve(name.as_str(), 0).await.map(Vec::into_iter) })
+        let last_result = self.last_result.clone();
+        Box::pin(async move {
+            // The connector sets the port.
+            let addresses = LOOKUPS.resolve(name.as_str(), 0).await?;
+            *lock(&last_result) = addresses.iter().map(SocketAddr::ip).collect();
+            Ok(addresses.into_iter())
+        })
     }
 }
 
@@ -253,7 +281,7 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(connectivity: Connectivity) -> Self {
-        let mut tcp = HttpConnector::new_with_resolver(DnsResolver);
+        let mut tcp = HttpConnector::new_with_resolver(connectivity.resolver.clone());
         // The connector that wraps this one handles TLS.
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
@@ -408,6 +436,17 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[tokio::test]
+    async fn the_configured_address_is_known_as_a_literal_or_once_it_is_resolved() {
+        let addresses = |url| format!("{:?}", Connectivity::new(url).configured_addresses());
+        assert_eq!(addresses("https://192.0.2.1"), "[192.0.2.1:443]");
+        assert_eq!(addresses("https://[fd00::1]:6443/prefix"), "[[fd00::1]:6443]");
+        let mut named = Connectivity::new("https://localhost:6443");
+        assert_eq!(named.configured_addresses(), []);
+        named.resolver.call("localhost".parse().unwrap()).await.unwrap();
+        assert!(named.configured_addresses().contains(&([127, 0, 0, 1], 6443).into()));
+    }
 
     fn endpoint(n: u8) -> SocketAddr {
         SocketAddr::from(([192, 0, 2, n], 6443))

@@ -37,6 +37,7 @@ mod permission;
 mod pod_cidr;
 mod pod_names;
 pub mod problem_events;
+pub mod protected;
 pub mod proxy;
 pub mod readiness;
 pub mod record;
