@@ -2,7 +2,7 @@
 //!
 //! It runs apart from the agent, because a kubelet needs the API server before it starts a DaemonSet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -12,13 +12,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use weft_kube::readiness::{Readiness, check_readiness};
 use weft_layer2::{Announcer, AnnouncerConfig, Holder, NodeKey, Priority, Report, Request, TICK};
-use weft_netlink::nft::expr::{Rule, octets};
+use weft_netlink::nft::expr::Rule;
 use weft_netlink::nft::table::{ChainSpec, Table};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
 use weft_proto::Family;
-use weft_proto::names::{fnv64, format_mac};
+use weft_proto::names::format_mac;
 
+/// Each IP family has its own tables, so that a dual-stack cluster can run two processes.
+const TABLES: [&str; 2] = ["weft-api-vip4", "weft-api-vip6"];
 const READINESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive failed checks after which the API server counts as not ready.
 const FAILURE_THRESHOLD: u32 = 3;
@@ -35,9 +37,17 @@ pub fn run(address: SocketAddr, interface: Option<String>) -> Result<()> {
     result
 }
 
-/// Each IP family has its own tables, so that a dual-stack cluster can run two processes.
+/// Returns the addresses that `agent api-vip` holds on this node.
+pub fn held_addresses() -> Result<BTreeSet<IpAddr>, NetlinkError> {
+    let mut all = BTreeSet::new();
+    for table in TABLES {
+        all.extend(weft_layer2::read_owned_addresses(table)?);
+    }
+    Ok(all)
+}
+
 fn table_name(address: SocketAddr) -> &'static str {
-    if address.is_ipv6() { "weft-api-vip6" } else { "weft-api-vip4" }
+    TABLES[usize::from(address.is_ipv6())]
 }
 
 struct Candidate {
@@ -54,7 +64,7 @@ struct Candidate {
 
 impl Candidate {
     fn open(address: SocketAddr, interfaces: Vec<String>) -> Result<Self> {
-        let (table, cluster) = (table_name(address), fnv64(&[&octets(address.ip())]));
+        let (table, cluster) = (table_name(address), weft_layer2::api_vip_cluster(address.ip()));
         let open = |node| {
             Announcer::open(AnnouncerConfig {
                 table,

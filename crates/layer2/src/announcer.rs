@@ -56,6 +56,8 @@ pub struct Report {
     pub settled_interfaces: BTreeSet<String>,
     /// The former owners whose kernel has stopped responding.
     pub failed: BTreeSet<NodeKey>,
+    /// The requested addresses that `agent api-vip` has claimed on another host.
+    pub api_vips: BTreeSet<IpAddr>,
     /// How often this node has become the owner of an address.
     pub acquisitions: u64,
     /// Why this node cannot announce addresses.
@@ -254,6 +256,7 @@ impl Announcer {
             let Some(Segment { election, .. }) = self.segments.get(&interface.index) else {
                 continue;
             };
+            report.api_vips.extend(election.api_vips());
             report.neighbors.insert(
                 interface.name.clone(),
                 election.neighbors().map(|(node, _)| node).collect(),

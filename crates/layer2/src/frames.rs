@@ -14,9 +14,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_netlink::codec::{be16, ip};
 use weft_netlink::nft::arp::ARP_HEADER;
+use weft_netlink::nft::expr::octets;
 use weft_netlink::route::Mac;
 use weft_netlink::uapi::*;
 use weft_proto::checksum::checksum;
+use weft_proto::names::fnv64;
 
 use crate::message::{Claim, Incoming, NodeKey, Outgoing, Priority};
 
@@ -35,6 +37,12 @@ pub(crate) const ADVERTISEMENT_BYTES: [(u32, u8); 2] =
 /// Returns a cluster's tag: the first word of an IPv6 header with a nonzero flow label.
 pub(crate) fn cluster_tag(cluster: u64) -> [u8; 4] {
     (6 << 28 | (cluster as u32 & 0xf_ffff).max(1)).to_be_bytes()
+}
+
+/// Returns the cluster ID of the elections for an API server's virtual IP. The load balancer
+/// recognizes such an address by this ID.
+pub fn api_vip_cluster(address: IpAddr) -> u64 {
+    fnv64(&[&octets(address)])
 }
 
 /// This node's identity on one interface.
@@ -112,15 +120,20 @@ impl Codec {
     }
 
     fn decode_heartbeat(&self, payload: &[u8]) -> Option<Incoming> {
-        let rest = payload.strip_prefix(MAGIC)?.strip_prefix(&self.cluster.to_be_bytes())?;
+        let (cluster, rest) = payload.strip_prefix(MAGIC)?.split_first_chunk()?;
+        let cluster = u64::from_be_bytes(*cluster);
         let ([node @ .., count], rest) = rest.split_first_chunk::<9>()?;
         let node = Some(NodeKey(u64::from_be_bytes(*node))).filter(|it| *it != self.node)?;
         let claims = rest.as_chunks::<CLAIM_LEN>().0.get(..usize::from(*count))?.iter();
-        let claims = claims.map(|&[priority, is_owner, address @ ..]| Claim {
+        let mut claims = claims.map(|&[priority, is_owner, address @ ..]| Claim {
             address: Ipv6Addr::from(address).to_canonical(),
             priority: Priority(priority),
             is_owner: is_owner != 0,
         });
+        if cluster != self.cluster {
+            let claim = claims.find(|claim| api_vip_cluster(claim.address) == cluster)?;
+            return Some(Incoming::ApiVip(claim.address));
+        }
         Some(Incoming::Heartbeat(node, claims.collect()))
     }
 
@@ -183,6 +196,14 @@ mod tests {
 
     fn codec(cluster: u64, node: u8) -> Codec {
         Codec { cluster, node: NodeKey(node.into()), mac: [node; 6], ipv6: Ipv6Addr::LOCALHOST }
+    }
+
+    #[test]
+    fn the_heartbeat_of_an_api_vip_names_its_address() {
+        let address = "192.0.2.1".parse().unwrap();
+        let claims = vec![Claim { address, priority: Priority(3), is_owner: true }];
+        let frames = codec(api_vip_cluster(address), 1).encode(&Outgoing::Heartbeat(claims));
+        assert_eq!(codec(7, 2).decode(&frames[0]), Some(([1; 6], Incoming::ApiVip(address))));
     }
 
     #[test]

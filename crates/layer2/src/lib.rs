@@ -13,6 +13,7 @@ mod segment;
 
 pub use announcer::{Announcer, AnnouncerConfig, Report, Request};
 pub use election::{Holder, TICK};
+pub use frames::api_vip_cluster;
 pub use interfaces::Interface;
 pub use message::{NodeKey, Priority};
-pub use responder::remove;
+pub use responder::{read_owned_addresses, remove};

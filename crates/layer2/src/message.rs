@@ -64,4 +64,6 @@ pub(crate) enum Incoming {
     PeerAnswer(IpAddr),
     /// Other software or another host uses the address.
     ForeignAnswer(IpAddr),
+    /// `agent api-vip` holds the address, or is about to take it.
+    ApiVip(IpAddr),
 }

@@ -92,6 +92,12 @@ impl Responder {
     }
 }
 
+/// Returns the addresses that the kernel answers for because of `table`.
+pub fn read_owned_addresses(table: &'static str) -> Result<Vec<IpAddr>, NetlinkError> {
+    let owned = Responder::open(table)?.read_owned()?;
+    Ok(owned.into_iter().map(|(_, address)| address).collect())
+}
+
 /// Stops the kernel from answering for the addresses in `table`. Returns whether the table existed.
 pub fn remove(table: &'static str) -> Result<bool, NetlinkError> {
     let mut responder = Responder::open(table)?;

@@ -97,6 +97,8 @@ struct Entry {
     foreign: Option<(Mac, u64)>,
     /// Ticks since any other host has claimed the address or answered for it.
     silence: u64,
+    /// Whether `agent api-vip` has claimed the address.
+    is_api_vip: bool,
 }
 
 impl Entry {
@@ -153,6 +155,7 @@ impl Election {
                 owner: None,
                 foreign: None,
                 silence: 0,
+                is_api_vip: false,
             });
             entry.priority = priority;
         }
@@ -168,6 +171,9 @@ impl Election {
                 claims.into_iter().for_each(|claim| self.receive_claim(mac, node, claim));
             }
             Incoming::PeerAnswer(address) => self.receive_peer_answer(mac, address),
+            Incoming::ApiVip(address) => {
+                self.entries.entry(address).and_modify(|entry| entry.is_api_vip = true);
+            }
             Incoming::ForeignAnswer(address) => {
                 let Some(entry) = self.entries.get_mut(&address) else { return };
                 // A switch with ARP suppression answers on behalf of the owner, even a failed one.
@@ -350,6 +356,11 @@ impl Election {
     /// Returns the addresses that this node's kernel must answer for.
     pub(crate) fn owned(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.entries.iter().filter(|(_, it)| it.is_owned()).map(|(address, _)| *address)
+    }
+
+    /// Returns the addresses that `agent api-vip` has claimed on another host.
+    pub(crate) fn api_vips(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        self.entries.iter().filter(|(_, entry)| entry.is_api_vip).map(|(address, _)| *address)
     }
 
     pub(crate) fn owns(&self, address: IpAddr) -> bool {
