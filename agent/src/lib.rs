@@ -17,6 +17,7 @@ mod grow;
 mod host_checks;
 mod http;
 mod listeners;
+mod protected;
 mod readiness;
 mod restart;
 mod standby;

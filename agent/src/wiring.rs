@@ -49,6 +49,7 @@ use crate::condition_log;
 use crate::grow::RangeGrower;
 use crate::http::HttpServers;
 use crate::listeners::Listeners;
+use crate::protected::ProtectedTracker;
 use crate::readiness::ReadinessSources;
 use crate::restart::RestartWatcher;
 use crate::status::StatusReporter;
@@ -115,12 +116,15 @@ pub(crate) async fn wire(
 
     let kube_and_events =
         kubernetes.as_ref().map(|context| (context.kube.clone(), context.events.clone()));
+    let protected =
+        ProtectedTracker::new(config.clone(), kube.clone(), consensus.clone(), &underlay);
     let inputs = ServiceProxyInputs {
         config: config.clone(),
         kubernetes: kube_and_events.clone(),
         consensus: consensus.clone(),
         underlay: underlay.clone(),
         fast_path: dataplane.flows(),
+        protected: protected.subscribe(),
     };
     let services = ServiceProxy::start(inputs, &mut tasks)?;
 

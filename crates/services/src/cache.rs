@@ -1,5 +1,6 @@
 //! Stores the compiled Services on disk, so that a node can boot while the API server is down.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -9,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weft_host::rate_limit::write_cooldown;
 use weft_host::{files, lock, machine};
+use weft_kube::protected::Protected;
 use weft_proto::api::{Condition, Health, Reason};
 
-use crate::model::{CompiledService, NodeSettings};
-use crate::nft::sets::Delta;
+use crate::model::{CompiledService, Frontend, NodeSettings};
 use crate::table::Table;
 
 /// The name of the file in `STATE_DIR`.
@@ -28,20 +29,28 @@ struct Contents<Service> {
     version: u32,
     settings: NodeSettings,
     services: Vec<Service>,
+    /// The Service that has each contested frontend.
+    #[serde(default)]
+    holders: Vec<(Frontend, String)>,
+    /// The frontends that were left out of the rules, because they are protected.
+    #[serde(default)]
+    refused: BTreeSet<Frontend>,
 }
 
-/// Returns the stored table, or `None` if the file is missing, damaged or in another format.
-pub(crate) fn load(state_dir: &Path) -> Option<Table> {
+/// Returns the stored table, and the frontends that the previous run refused. Returns `None` if the
+/// file is missing, damaged or in another format.
+pub(crate) fn load(
+    state_dir: &Path,
+    protected: Arc<Protected>,
+) -> Option<(Table, BTreeSet<Frontend>)> {
     let consequence = "Services are loaded from the API server instead";
     let contents: Contents<CompiledService> =
         files::read_json_or_none(&state_dir.join(FILE), consequence)?;
     let contents = Some(contents).filter(|it| it.version == FORMAT_VERSION)?;
-    let mut table = Table::default();
+    let mut table = Table::new(protected);
     table.settings = contents.settings;
-    for service in contents.services {
-        table.update(&service.name.clone(), Some(Arc::new(service)), &mut Delta::default());
-    }
-    Some(table)
+    table.restore(contents.services.into_iter().map(Arc::new).collect(), &contents.holders);
+    Some((table, contents.refused))
 }
 
 /// Writes the table whenever its revision has changed.
@@ -113,9 +122,13 @@ impl CacheWriter {
     }
 
     fn write(&self) -> io::Result<usize> {
-        let (settings, services) = lock(&self.table).snapshot();
+        let table = lock(&self.table);
+        let (settings, services) = table.snapshot();
+        let (holders, refused) = (table.holders(), table.refused_frontends().collect());
+        drop(table);
         let services: Vec<&CompiledService> = services.iter().map(Arc::as_ref).collect();
-        files::replace_json(&self.path, &Contents { version: FORMAT_VERSION, settings, services })?;
+        let contents = Contents { version: FORMAT_VERSION, settings, services, holders, refused };
+        files::replace_json(&self.path, &contents)?;
         Ok(std::fs::metadata(&self.path)?.len() as usize)
     }
 

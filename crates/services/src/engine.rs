@@ -1,15 +1,16 @@
 //! The thread that turns API updates into nftables transactions, and repairs the table.
 
+use std::collections::BTreeSet;
 use std::os::unix::net::UnixDatagram;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use tokio::io::Interest;
 use tokio::sync::{Notify, mpsc, watch};
 use weft_config::Config;
 use weft_host::lock;
 use weft_host::machine::now_ms;
+use weft_kube::protected::Protected;
 use weft_kube::proxy::NodePortSettings;
 use weft_kube::watch::Update;
 use weft_netlink::bypass::Bypass;
@@ -19,6 +20,8 @@ use weft_netlink::socket::NetlinkError;
 use weft_netlink::thread::debounce_delay;
 
 use crate::compile::LocalNode;
+use crate::connections::Connections;
+use crate::model::{CompiledService, Frontend};
 use crate::nft::TABLE;
 use crate::nft::sets::Delta;
 use crate::nft::writer::{TRANSACTION_ELEMENTS, TableWriter};
@@ -54,6 +57,8 @@ pub(crate) struct Published {
     pub revision: watch::Sender<u64>,
     /// Makes the health servers free their NodePorts for kube-proxy.
     pub release_health_check_ports: Arc<Notify>,
+    /// The open connections of the health servers.
+    pub connections: Arc<Mutex<Connections>>,
 }
 
 /// How the kernel's table relates to [`Table`].
@@ -68,7 +73,9 @@ enum KernelState {
 
 pub(crate) struct Engine {
     config: Arc<Config>,
-    pod_cidrs: Vec<IpNet>,
+    protected: watch::Receiver<Arc<Protected>>,
+    /// The protected frontends that the rules of the previous run are known to lack.
+    previously_refused: BTreeSet<Frontend>,
     published: Published,
     store: Store,
     kube_proxy_node_ports: Option<NodePortSettings>,
@@ -88,7 +95,7 @@ impl Engine {
     pub(crate) fn open(
         config: Arc<Config>,
         node: LocalNode,
-        pod_cidrs: Vec<IpNet>,
+        protected: watch::Receiver<Arc<Protected>>,
         published: Published,
         fast_path: Arc<dyn Bypass>,
     ) -> Result<Self, NetlinkError> {
@@ -97,7 +104,8 @@ impl Engine {
         lock(&published.report).has_rules = is_installed;
         Ok(Self {
             config,
-            pod_cidrs,
+            protected,
+            previously_refused: BTreeSet::new(),
             store: Store::new(node),
             kube_proxy_node_ports: None,
             writer,
@@ -140,6 +148,7 @@ impl Engine {
                         Err(std::io::ErrorKind::WouldBlock.into())
                     });
                 }
+                Ok(()) = self.protected.changed() => self.apply_protection(),
                 input = inputs.recv() => {
                     let Some(first) = input else { return Ok(()) };
                     let received = Instant::now();
@@ -152,12 +161,45 @@ impl Engine {
     }
 
     fn load_cache(&mut self) {
-        if let Some(table) = cache::load(&self.config.state_dir) {
-            self.kube_proxy_node_ports.clone_from(&table.settings.kube_proxy_node_ports);
-            *lock(&self.published.table) = table;
-            self.has_desired_state = true;
-            // Wake the health servers without marking the table as synced.
-            self.published.revision.send_replace(0);
+        let protected = self.protected.borrow_and_update().clone();
+        let Some((table, refused)) = cache::load(&self.config.state_dir, protected.clone()) else {
+            *lock(&self.published.table) = Table::new(protected);
+            return;
+        };
+        self.kube_proxy_node_ports.clone_from(&table.settings.kube_proxy_node_ports);
+        *lock(&self.published.table) = table;
+        self.previously_refused = refused;
+        self.has_desired_state = true;
+        self.replace_harmful_rules();
+        // Wake the health servers without marking the table as synced.
+        self.published.revision.send_replace(0);
+    }
+
+    /// Applies a change of the protected addresses. It does not wait for the API server, because a
+    /// Service may be what blocks it.
+    fn apply_protection(&mut self) {
+        let protected = self.protected.borrow_and_update().clone();
+        let outdated = lock(&self.published.table).set_protected(protected);
+        if outdated.is_empty() {
+            return;
+        }
+        let mut delta = Delta::default();
+        for service in outdated {
+            self.update_service(&service.name.clone(), Some(service), &mut delta);
+        }
+        self.flush(&mut delta);
+        self.replace_harmful_rules();
+        self.published.revision.send_modify(|revision| *revision += u64::from(*revision > 0));
+    }
+
+    /// Rebuilds the rules of the previous run from the cache file if they may intercept a protected
+    /// address.
+    fn replace_harmful_rules(&mut self) {
+        let is_new = |frontend| !self.previously_refused.contains(&frontend);
+        if self.kernel == KernelState::Adopted
+            && lock(&self.published.table).refused_frontends().any(is_new)
+        {
+            self.kernel = KernelState::RebuildAt(Instant::now());
         }
     }
 
@@ -189,12 +231,9 @@ impl Engine {
         }
         let is_first = *self.published.revision.borrow() == 0;
         let configured = &self.config.node_port_addresses;
-        let settings = node_settings(
-            configured,
-            self.kube_proxy_node_ports.clone(),
-            &self.pod_cidrs,
-            &self.store,
-        );
+        let pod_cidrs = self.protected.borrow().pod_cidrs.clone();
+        let settings =
+            node_settings(configured, self.kube_proxy_node_ports.clone(), &pod_cidrs, &self.store);
         let mut table = lock(&self.published.table);
         if is_first {
             // Services from the cache file may have been deleted since.
@@ -226,29 +265,46 @@ impl Engine {
     /// none of the changes affects this node.
     fn apply_changes(&mut self) -> bool {
         let (mut delta, mut has_changed) = (Delta::default(), false);
-        while let Some(name) = self.store.changed.pop_first() {
-            let new = self.store.compile(&name).map(Arc::new);
-            let mut table = lock(&self.published.table);
-            if table.get(&name) != new.as_ref() {
-                table
-                    .get(&name)
-                    .into_iter()
-                    .chain(&new)
-                    .for_each(|it| self.cleanup.add_service(it));
-                table.update(&name, new, &mut delta);
-                has_changed = true;
-            }
-            drop(table);
-            if self.kernel != KernelState::Current {
-                delta = Delta::default();
-            } else if (delta.len() >= TRANSACTION_ELEMENTS || self.store.changed.is_empty())
-                && let Err(error) = self.commit(&mut delta)
-            {
-                tracing::warn!("cannot update the Service rules, so they are rebuilt: {error}");
-                self.schedule_repair();
+        // A change can make room for other Services, which then count as changed.
+        while !self.store.changed.is_empty() {
+            for name in self.store.take_changed() {
+                let new = self.store.compile_within_quota(&name).map(Arc::new);
+                if lock(&self.published.table).get(&name) != new.as_ref() {
+                    self.update_service(&name, new, &mut delta);
+                    has_changed = true;
+                }
             }
         }
+        loop {
+            let Some(service) = lock(&self.published.table).next_starved() else { break };
+            self.update_service(&service.name.clone(), Some(service), &mut delta);
+            has_changed = true;
+        }
+        self.flush(&mut delta);
         has_changed
+    }
+
+    /// Updates the table, and writes `delta` once it fills a transaction.
+    fn update_service(&mut self, name: &str, new: Option<Arc<CompiledService>>, delta: &mut Delta) {
+        let mut table = lock(&self.published.table);
+        for service in table.get(name).into_iter().chain(&new) {
+            self.cleanup.add_service(service);
+        }
+        table.update(name, new, delta);
+        drop(table);
+        if delta.len() >= TRANSACTION_ELEMENTS {
+            self.flush(delta);
+        }
+    }
+
+    /// Writes and empties `delta`, or only empties it if the table is going to be rebuilt.
+    fn flush(&mut self, delta: &mut Delta) {
+        if self.kernel != KernelState::Current {
+            *delta = Delta::default();
+        } else if let Err(error) = self.commit(delta) {
+            tracing::warn!("cannot update the Service rules, so they are rebuilt: {error}");
+            self.schedule_repair();
+        }
     }
 
     fn commit(&mut self, delta: &mut Delta) -> Result<(), NetlinkError> {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::server::conn::http1;
@@ -13,7 +12,6 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use weft_host::lock;
 use weft_host::machine::now_ms;
@@ -23,8 +21,6 @@ use crate::engine::Published;
 
 /// Maximum duration of a connection, which carries one request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent connections on each port. Further ones are closed at once.
-const MAX_CONNECTIONS: usize = 256;
 const MAX_REQUEST_BYTES: usize = 8192;
 /// Delay before a failed `bind` or `accept` is tried again.
 const SOCKET_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -100,16 +96,12 @@ pub(crate) async fn serve_node_ports(state: Published) {
 }
 
 async fn serve(listener: TcpListener, role: Role, state: Published) {
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, client)) = listener.accept().await else {
             tokio::time::sleep(SOCKET_RETRY_DELAY).await;
             continue;
         };
-        let (Ok(permit), Ok(local)) = (permits.clone().try_acquire_owned(), stream.local_addr())
-        else {
-            continue;
-        };
+        let Ok(local) = stream.local_addr() else { continue };
         let ip = local.ip().to_canonical();
         if role == Role::ServiceHealth
             && !ip.is_loopback()
@@ -117,9 +109,9 @@ async fn serve(listener: TcpListener, role: Role, state: Published) {
         {
             continue;
         }
-        let state = state.clone();
+        let published = state.clone();
         let service = service_fn(move |request: Request<_>| {
-            ready(respond(role, local.port(), request.uri().path(), &state))
+            ready(respond(role, local.port(), request.uri().path(), &published))
         });
         let mut builder = http1::Builder::new();
         builder
@@ -128,10 +120,8 @@ async fn serve(listener: TcpListener, role: Role, state: Published) {
             .title_case_headers(true)
             .max_buf_size(MAX_REQUEST_BYTES);
         let connection = builder.serve_connection(TokioIo::new(stream), service);
-        tokio::spawn(async move {
-            let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
-            drop(permit);
-        });
+        let task = tokio::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
+        lock(&state.connections).add(client.ip(), task.abort_handle());
     }
 }
 

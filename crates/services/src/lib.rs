@@ -1,8 +1,8 @@
 //! The service proxy: implements Kubernetes Services with nftables, in place of kube-proxy.
 //!
 //! ```text
-//! watches ─► objects ─► store ─► compile ─► table ─► nft ─► kernel
-//!                       └────── pure ─────────┘ └─► cache, health, listing, stale
+//! watches ─► objects ─► store ─► compile ─► quota ─► table ─► nft ─► kernel
+//!                       └─────────── pure ─────────────┘ └─► cache, health, listing, stale
 //! ```
 //!
 //! `engine` is the thread that runs this pipeline, and [`ServiceProxy`] is the agent's handle to
@@ -10,6 +10,7 @@
 
 mod cache;
 mod compile;
+mod connections;
 mod engine;
 mod health;
 mod kube_proxy;
@@ -18,6 +19,7 @@ mod model;
 mod nft;
 mod objects;
 mod proxy;
+mod quota;
 mod report;
 mod settings;
 mod stale;

@@ -45,7 +45,7 @@ pub(crate) struct CompiledService {
     /// `namespace/name`.
     pub name: String,
     pub uid: String,
-    /// The creation time in RFC 3339 format. The oldest Service wins a contested frontend.
+    /// The creation time in RFC 3339 format. Older Services are served first.
     pub created: String,
     pub internal_policy: TrafficPolicy,
     pub external_policy: TrafficPolicy,
@@ -57,6 +57,12 @@ pub(crate) struct CompiledService {
     pub ports: Vec<ServicePort>,
     /// Describes each part of the objects that was ignored.
     pub problems: Vec<String>,
+}
+
+impl CompiledService {
+    pub(crate) fn namespace(&self) -> &str {
+        self.name.split_once('/').unwrap_or_default().0
+    }
 }
 
 /// One port of a Service in one address family. All endpoint lists are sorted.
@@ -80,6 +86,13 @@ impl ServicePort {
         [(FrontendKind::ClusterIp, self.cluster_ip)]
             .into_iter()
             .chain(self.external.iter().copied())
+    }
+
+    /// Returns the number of frontends, endpoints and source ranges.
+    pub(crate) fn element_count(&self) -> usize {
+        let ranges = self.source_ranges.as_ref().map_or(0, Vec::len);
+        let endpoints = self.cluster.len().max(self.local.len()).max(self.serving.len());
+        1 + self.external.len() + self.external.len().max(1) * ranges + endpoints
     }
 
     pub(crate) fn endpoints(&self, policy: TrafficPolicy) -> &[SocketAddr] {

@@ -83,6 +83,11 @@ impl Port {
     pub(crate) fn protocol(&self) -> &str {
         self.protocol.as_deref().unwrap_or("TCP")
     }
+
+    /// Returns what links a Service's port to that of its slices.
+    pub(crate) fn key(&self) -> (&str, &str) {
+        (&self.name, self.protocol())
+    }
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]

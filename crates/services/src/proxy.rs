@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::ObjectReference;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use weft_api::backend::ServiceBackend;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::BackendError;
@@ -18,6 +18,7 @@ use weft_host::{lock, machine};
 use weft_kube::Kube;
 use weft_kube::events::Emitter;
 use weft_kube::problem_events::publish_problems;
+use weft_kube::protected::Protected;
 use weft_netlink::bypass::Bypass;
 use weft_proto::api::Condition;
 use weft_proto::api::services::{SERVICE_PROXY_OFF, ServiceList, ServiceProxyStatus};
@@ -39,12 +40,14 @@ pub struct ServiceProxyInputs {
     pub config: Arc<Config>,
     /// The API server client and the emitter of Events, if there is an API server.
     pub kubernetes: Option<(Kube, Emitter)>,
-    /// The source of the pod CIDRs, the cluster's size, and whether this node is the leader.
+    /// The source of the cluster's size, and of whether this node is the leader.
     pub consensus: ConsensusHandle,
     /// This node's addresses, which are used if its Node has none.
     pub underlay: Vec<IpAddr>,
     /// The fast path, which may have connections to Services that conntrack lacks.
     pub fast_path: Arc<dyn Bypass>,
+    /// The addresses that no Service may take.
+    pub protected: watch::Receiver<Arc<Protected>>,
 }
 
 /// The running service proxy.
@@ -64,7 +67,8 @@ impl ServiceProxy {
         inputs: ServiceProxyInputs,
         tasks: &mut PendingTasks,
     ) -> Result<Option<Arc<Self>>> {
-        let ServiceProxyInputs { config, kubernetes, consensus, underlay, fast_path } = inputs;
+        let ServiceProxyInputs { config, kubernetes, consensus, underlay, fast_path, protected } =
+            inputs;
         let kubernetes = kubernetes.filter(|_| config.service_proxy != ServiceProxyMode::ForceOff);
         let Some((kube, events)) = kubernetes else { return remove(&config).map(|_| None) };
         if !must_serve(&config)? {
@@ -85,8 +89,7 @@ impl ServiceProxy {
             addresses: underlay,
             ..LocalNode::default()
         };
-        let pod_cidrs = [consensus.ledger().ranges(), &config.ranges].concat();
-        let engine = Engine::open(config.clone(), node, pod_cidrs, state.clone(), fast_path);
+        let engine = Engine::open(config.clone(), node, protected, state.clone(), fast_path);
         let (inputs, mut exited) = spawn_engine(engine.context("cannot start the service proxy")?)?;
         let monitor = KubeProxyMonitor::open(config.clone(), state.clone(), inputs.clone())?;
         let (members, this) = (consensus.clone(), proxy.clone());

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weft_host::machine::now_ms;
-use weft_host::text::join_first;
+use weft_host::text::{join_first, sanitize};
+use weft_kube::protected::SYSTEM_NAMESPACE;
 use weft_kube::watch::{Failure, Update};
 use weft_netlink::socket::NetlinkError;
 use weft_proto::api::services::ServiceProxyStatus;
@@ -108,31 +109,28 @@ impl Report {
         let mut all = Vec::from_iter(self.kernel_condition());
         all.extend(self.stale_condition());
         all.extend(self.kube_proxy_condition.clone());
-        let problems = table.problems();
-        if !problems.is_empty() {
-            let texts = problems.iter().map(|(service, why)| format!("{} ({why})", service.name));
-            all.push(problem_condition(format!(
-                "not served as specified: Service {}",
-                join_first(texts, 3)
-            )));
-        }
+        all.extend(summarize_problems(table));
         // A running kube-proxy holds these ports, and gives the same responses.
         all.extend(self.port_condition().filter(|_| !self.is_kube_proxy_running));
         all
     }
 
     fn port_condition(&self) -> Option<Condition> {
-        let (port, what) = match &self.health_addr_error {
-            Some((address, error)) => {
-                (address.port(), format!("SERVICE_HEALTH_ADDR {address} ({error})"))
-            }
+        let (health, port, what) = match &self.health_addr_error {
+            Some((address, error)) => (
+                Health::Degraded,
+                address.port(),
+                format!("SERVICE_HEALTH_ADDR {address} ({error})"),
+            ),
+            // The author of a Service can choose this port, and only that Service is affected.
             None => (
+                Health::Ok,
                 *self.blocked_ports.first()?,
                 format!("healthCheckNodePort {}", join_first(self.blocked_ports.iter(), 4)),
             ),
         };
         Some(Condition::new(
-            Health::Degraded,
+            health,
             Reason::HealthCheckPortTaken,
             format!("cannot listen on {what}, so load balancers cannot check this node"),
             format!("`ss -tanp sport = :{port}` shows any program that uses the port"),
@@ -194,6 +192,19 @@ impl Report {
     fn severity(&self) -> Health {
         if self.has_rules || self.is_kube_proxy_running { Health::Degraded } else { Health::Broken }
     }
+}
+
+/// Returns the node's condition for the problems of all Services. It is only a note, unless the
+/// cluster's administrator must act.
+fn summarize_problems(table: &Table) -> Option<Condition> {
+    let mut problems = table.problems();
+    problems.sort_by_key(|(service, _)| service.namespace() != SYSTEM_NAMESPACE);
+    let (first, _) = problems.first()?;
+    let needs_action = table.is_overfull() || first.namespace() == SYSTEM_NAMESPACE;
+    let texts = problems.iter().map(|(service, why)| format!("{} ({why})", service.name));
+    let message = sanitize(&format!("not served as specified: Service {}", join_first(texts, 3)));
+    let health = if needs_action { Health::Degraded } else { Health::Ok };
+    Some(Condition { health, ..problem_condition(message) })
 }
 
 /// Returns the condition for Services that are invalid, too large, or in conflict.

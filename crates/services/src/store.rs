@@ -10,6 +10,7 @@ use weft_proto::Family;
 use crate::compile::{LocalNode, Slice, compile};
 use crate::model::CompiledService;
 use crate::objects::{EndpointSlice, Metadata, Node, Service, ServiceCidr};
+use crate::quota::Quota;
 
 /// The taint with which the cluster autoscaler asks load balancers to drain a node.
 const AUTOSCALER_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
@@ -32,6 +33,7 @@ pub(crate) struct Store {
     slice_list: ListProgress,
     cidr_list: ListProgress,
     node_list: ListProgress,
+    quota: Quota,
 }
 
 impl Store {
@@ -116,6 +118,25 @@ impl Store {
 
     pub(crate) fn service_cidrs(&self) -> impl Iterator<Item = IpNet> + '_ {
         self.cidrs.values().flatten().copied()
+    }
+
+    /// Returns the changed Services: first the deleted ones, which free resources, and then the
+    /// others from the oldest to the newest.
+    pub(crate) fn take_changed(&mut self) -> Vec<String> {
+        let mut names = Vec::from_iter(std::mem::take(&mut self.changed));
+        names.sort_by_cached_key(|name| {
+            self.services.get(name).map(|service| &service.metadata.creation_timestamp)
+        });
+        names
+    }
+
+    /// Like [`Self::compile`], but within the quota of the Service's namespace. Marks the Services
+    /// for which that makes room as changed.
+    pub(crate) fn compile_within_quota(&mut self, name: &str) -> Option<CompiledService> {
+        let mut service = self.compile(name);
+        let fitting = self.quota.admit(name, service.as_mut());
+        self.changed.extend(fitting);
+        service
     }
 
     /// Compiles the named Service. Returns `None` if it does not exist or needs no rules.

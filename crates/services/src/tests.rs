@@ -1,5 +1,7 @@
 //! Tests of the pure parts, from API objects to set elements.
 
+mod tenants;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -289,8 +291,9 @@ fn incremental_updates_equal_a_fresh_start_and_the_kernel_accepts_them() {
 
         let (mut fresh, mut started, mut rebuilt) =
             (Table::default(), Delta::default(), Delta::default());
+        fresh.restore(table.snapshot().1, &table.holders());
         for service in table.services() {
-            fresh.update(&service.name, Some(service.clone()), &mut started);
+            fresh.add_elements(&service.name, &mut started);
             table.add_elements(&service.name, &mut rebuilt);
         }
         assert_eq!(elements, rebuilt.added, "round {round}");
@@ -347,7 +350,7 @@ fn a_cache_file_of_version_1_loads_and_a_damaged_one_is_ignored() {
     let directory = TempDir::new();
     let load = |text: &str| {
         std::fs::write(directory.join(cache::FILE), text).unwrap();
-        cache::load(&directory)
+        cache::load(&directory, Arc::default()).map(|(table, _)| table)
     };
     assert_eq!(
         **load(text).unwrap().get("shop/web").unwrap(),

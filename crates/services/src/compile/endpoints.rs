@@ -19,6 +19,7 @@ pub(crate) struct LocalNode {
 /// A validated EndpointSlice, in a form that takes little memory.
 #[derive(Debug)]
 pub(crate) struct Slice {
+    /// Sorted by [`Port::key`].
     ports: Box<[Port]>,
     endpoints: Box<[Endpoint]>,
     pub(super) problems: Vec<String>,
@@ -60,7 +61,15 @@ impl Slice {
                 problems.push(format!("{field}: {number} is not a port number"));
             }
         }
-        Self { ports: object.ports, endpoints: endpoints.into(), problems }
+        let mut ports = object.ports;
+        ports.sort_by(|a, b| a.key().cmp(&b.key()));
+        Self { ports, endpoints: endpoints.into(), problems }
+    }
+
+    /// Returns the port number on the endpoints for a Service port.
+    fn target_port(&self, port: &Port) -> Option<u16> {
+        let first = self.ports.partition_point(|own| own.key() < port.key());
+        parse_port(self.ports.get(first).filter(|own| own.key() == port.key())?.port?)
     }
 }
 
@@ -71,10 +80,7 @@ impl<'a> Candidates<'a> {
     pub(super) fn collect(slices: &[&'a Slice], port: &Port, family: Family) -> Self {
         let mut all = Vec::new();
         for slice in slices {
-            let matches = |it: &&Port| it.name == port.name && it.protocol() == port.protocol();
-            if let Some(number) =
-                slice.ports.iter().find(matches).and_then(|it| parse_port(it.port?))
-            {
+            if let Some(number) = slice.target_port(port) {
                 let in_family = slice.endpoints.iter().filter(|it| Family::of(it.ip) == family);
                 all.extend(in_family.map(|it| (SocketAddr::new(it.ip, number), it)));
             }
@@ -85,6 +91,10 @@ impl<'a> Candidates<'a> {
         });
         all.dedup_by_key(|(address, _)| *address);
         Self(all)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.0.len()
     }
 
     /// Returns the endpoints for the traffic policy `Cluster`: those hinted for this node, or else

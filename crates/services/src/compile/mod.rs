@@ -21,7 +21,9 @@ use crate::objects::{Port, Service, ServiceSpec};
 /// Maximum number of frontends, endpoints and source ranges of one Service, summed over its ports.
 const MAX_SERVICE_ELEMENTS: usize = 65_536;
 /// Maximum number of problems that are reported for one Service.
-const MAX_SERVICE_PROBLEMS: usize = 4;
+pub(crate) const MAX_SERVICE_PROBLEMS: usize = 4;
+/// This many endpoints that are not selected count as one element, because they cost CPU time.
+const CANDIDATES_PER_ELEMENT: usize = 16;
 const DEFAULT_AFFINITY_TIMEOUT_S: i64 = 10_800;
 const MAX_AFFINITY_TIMEOUT_S: i64 = 86_400;
 
@@ -86,9 +88,7 @@ fn add_ports(
                     problems.push(format!("only the first {MAX_POOL_SIZE} endpoints are used"));
                 }
             }
-            let ranges = built.source_ranges.as_ref().map_or(0, Vec::len);
-            let endpoints = built.cluster.len().max(built.local.len()).max(built.serving.len());
-            elements += 1 + built.external.len() + built.external.len().max(1) * ranges + endpoints;
+            elements += built.element_count().max(candidates.count() / CANDIDATES_PER_ELEMENT);
             if elements > MAX_SERVICE_ELEMENTS {
                 problems.push(format!(
                     "it has more than {MAX_SERVICE_ELEMENTS} frontends, endpoints and source \

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_kube::protected::parse_service_ip;
 
 pub(super) fn parse_port(number: i64) -> Option<u16> {
     u16::try_from(number).ok().filter(|port| *port > 0)
@@ -10,8 +11,7 @@ pub(super) fn parse_port(number: i64) -> Option<u16> {
 
 /// Parses a unicast address outside the loopback range, or else adds to `problems`.
 pub(super) fn parse_ip(field: &str, text: &str, problems: &mut Vec<String>) -> Option<IpAddr> {
-    let ip = text.parse().ok().map(|ip: IpAddr| ip.to_canonical());
-    let ip = ip.filter(|ip| !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast());
+    let ip = parse_service_ip(text);
     if ip.is_none() {
         problems.push(format!("{field}: `{text:.64}` is not a usable IP address"));
     }

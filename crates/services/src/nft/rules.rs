@@ -198,6 +198,11 @@ impl RuleBuilder {
         let node_ports_chain = format!("{name}-node-ports");
         let (mut addresses, mut node_ports) = (Vec::new(), Vec::new());
         for family in Family::ALL {
+            if name == "from-node" {
+                let bypassed =
+                    load_frontend(family).lookup(&self.set(Set::Bypassed, family), REG, None);
+                addresses.push(bypassed.verdict(NFT_RETURN, None));
+            }
             for &(scope, is_masqueraded) in maps {
                 let find_target = |key: Rule, set| {
                     let rule = key.lookup(&self.set(set, family), REG, Some(REG)).store_priority();

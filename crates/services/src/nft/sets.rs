@@ -74,6 +74,8 @@ pub(crate) enum Set {
     ClusterIps,
     /// The frontends that have source ranges.
     Restricted,
+    /// The frontends that do not apply to the node's own connections.
+    Bypassed,
     /// A frontend, and the first and last address of a range that may use it.
     SourceRanges,
     /// Maps a pool size to the chain that chooses an index below it.
@@ -91,6 +93,7 @@ impl Set {
             Self::Endpoints,
             Self::ClusterIps,
             Self::Restricted,
+            Self::Bypassed,
             Self::SourceRanges,
             Self::Sizes,
             Self::Timeouts,
@@ -113,6 +116,7 @@ impl Set {
             Self::Endpoints => "endpoints",
             Self::ClusterIps => "cluster-ips",
             Self::Restricted => "restricted",
+            Self::Bypassed => "bypassed",
             Self::SourceRanges => "source-ranges",
             Self::Sizes => "sizes",
             Self::Timeouts => "timeouts",
@@ -130,7 +134,7 @@ impl Set {
             // `mark` stands in for the index, because `nft` has no sized integer type.
             Self::Endpoints => (&[CLASSID, MARK], &[address, PORT]),
             Self::ClusterIps => (&[address], &[]),
-            Self::Restricted => (&[address, PROTO, PORT], &[]),
+            Self::Restricted | Self::Bypassed => (&[address, PROTO, PORT], &[]),
             Self::SourceRanges => (&[address, PROTO, PORT, address, address], &[]),
             Self::Sizes | Self::Timeouts => (&[CLASSID], &[NFT_DATA_VERDICT]),
             Self::Affinity => (&[CLASSID, address], &[address, PORT]),
@@ -164,6 +168,7 @@ pub(crate) enum Key {
     Frontend(Scope, Frontend),
     ClusterIp(IpAddr),
     Restricted(Frontend),
+    Bypassed(Frontend),
     SourceRange(Frontend, IpNet),
     Size(Family, u32),
     Timeout(PoolId),
@@ -202,6 +207,7 @@ impl Key {
             Self::Frontend(scope, frontend) => (Set::Addresses(scope), Family::of(frontend.ip)),
             Self::ClusterIp(ip) => (Set::ClusterIps, Family::of(ip)),
             Self::Restricted(frontend) => (Set::Restricted, Family::of(frontend.ip)),
+            Self::Bypassed(frontend) => (Set::Bypassed, Family::of(frontend.ip)),
             Self::SourceRange(frontend, _) => (Set::SourceRanges, Family::of(frontend.ip)),
             Self::Size(family, _) => (Set::Sizes, family),
             Self::Timeout(pool) => (Set::Timeouts, pool.family),
@@ -212,7 +218,9 @@ impl Key {
     pub(crate) fn encode(self) -> Vec<u8> {
         match self {
             Self::Endpoint(pool, index) => [pool.bits, index].map(u32::to_ne_bytes).concat(),
-            Self::Frontend(_, frontend) | Self::Restricted(frontend) => encode_frontend(frontend),
+            Self::Frontend(_, frontend) | Self::Restricted(frontend) | Self::Bypassed(frontend) => {
+                encode_frontend(frontend)
+            }
             Self::ClusterIp(ip) => octets(ip),
             Self::SourceRange(frontend, range) => {
                 [encode_frontend(frontend), octets(range.network()), octets(range.broadcast())]

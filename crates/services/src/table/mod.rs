@@ -2,16 +2,20 @@
 //! a time that depends only on the size of that Service.
 
 mod pools;
+mod protection;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weft_kube::protected::Protected;
 use weft_netlink::conntrack::Tuple;
 use weft_proto::Family;
 use weft_proto::api::services::FrontendKind;
 
 use self::pools::{MAX_POOLS, PoolKey, Pools};
+use self::protection::{Refusals, is_bypassed_by_node, refusals};
+use crate::compile::MAX_SERVICE_PROBLEMS;
 use crate::model::{CompiledService, Frontend, NodeSettings, ServicePort, TrafficPolicy};
 use crate::nft::sets::{DROP_TARGET, Delta, Key, PoolId, REJECT_TARGET, Scope, Value};
 
@@ -19,13 +23,16 @@ use crate::nft::sets::{DROP_TARGET, Delta, Key, PoolId, REJECT_TARGET, Scope, Va
 pub(crate) struct Table {
     pub settings: NodeSettings,
     pub pools: Pools,
+    protected: Arc<Protected>,
     services: BTreeMap<String, Entry>,
-    /// The Services that ask for each frontend. They are sorted, and the highest precedence wins.
+    /// The Services that ask for each frontend. The first one gets its traffic.
     claims: BTreeMap<Frontend, Vec<Claim>>,
     /// The frontends that have several claims.
     contested: BTreeSet<Frontend>,
     /// The Services that have problems of their own.
     faulty: BTreeSet<String>,
+    /// The Services that lack a pool because of [`MAX_POOLS`], each with the family of that pool.
+    starved: BTreeMap<String, Family>,
     /// The health check ports with the names of their Services.
     health_checks: BTreeSet<(u16, String)>,
 }
@@ -35,8 +42,7 @@ struct Entry {
     service: Arc<CompiledService>,
     /// Sorted by key. Pools without endpoints do not exist.
     pools: Vec<(PoolKey, PoolId)>,
-    /// Whether a pool is missing because of [`MAX_POOLS`].
-    lacks_pool: bool,
+    refusals: Refusals,
 }
 
 /// A Service's request for a frontend.
@@ -45,6 +51,7 @@ pub(crate) struct Claim {
     pub service: Arc<CompiledService>,
     pub kind: FrontendKind,
     port_index: usize,
+    is_bypassed_by_node: bool,
 }
 
 impl Claim {
@@ -52,14 +59,70 @@ impl Claim {
         &self.service.ports[self.port_index]
     }
 
-    /// Orders claims so that an external IP, which any user can set, never displaces an address
-    /// that was allocated.
-    fn precedence(&self) -> (FrontendKind, &str, &str) {
-        (self.kind, &self.service.created, &self.service.name)
+    /// Orders the claims for a frontend that the Service `holder` has had so far. An external IP,
+    /// which any user can set, never displaces an address that was allocated. Otherwise the holder
+    /// stays, so that editing an older Service cannot take the frontend.
+    fn precedence(&self, holder: Option<&str>) -> (FrontendKind, bool, &str, &str) {
+        let CompiledService { name, created, .. } = &*self.service;
+        (self.kind, holder != Some(name), created, name)
     }
 }
 
 impl Table {
+    pub(crate) fn new(protected: Arc<Protected>) -> Self {
+        Self { protected, ..Self::default() }
+    }
+
+    /// Fills an empty table with stored Services. `holders` is the result of [`Self::holders`].
+    pub(crate) fn restore(
+        &mut self,
+        mut services: Vec<Arc<CompiledService>>,
+        holders: &[(Frontend, String)],
+    ) {
+        services.sort_by(|a, b| (&a.created, &a.name).cmp(&(&b.created, &b.name)));
+        for service in services {
+            self.update(&service.name.clone(), Some(service), &mut Delta::default());
+        }
+        for (frontend, holder) in holders {
+            if let Some(claims) = self.claims.get_mut(frontend) {
+                sort_claims(claims, Some(holder));
+            }
+        }
+    }
+
+    /// Returns the name of the Service that has each contested frontend.
+    pub(crate) fn holders(&self) -> Vec<(Frontend, String)> {
+        let holder =
+            |frontend: &Frontend| (*frontend, self.claims[frontend][0].service.name.clone());
+        self.contested.iter().map(holder).collect()
+    }
+
+    /// Replaces the protected addresses. Returns the Services that must be updated for that.
+    pub(crate) fn set_protected(&mut self, protected: Arc<Protected>) -> Vec<Arc<CompiledService>> {
+        let is_outdated = |entry: &&Entry| refusals(&protected, &entry.service) != entry.refusals;
+        let outdated = self.services.values().filter(is_outdated);
+        let outdated = outdated.map(|entry| entry.service.clone()).collect();
+        self.protected = protected;
+        outdated
+    }
+
+    /// Returns the frontends that Services ask for, but that are protected.
+    pub(crate) fn refused_frontends(&self) -> impl Iterator<Item = Frontend> + '_ {
+        self.faulty.iter().flat_map(|name| self.services[name].refusals.keys()).copied()
+    }
+
+    /// Returns true if a Service lacks a pool because the table is full.
+    pub(crate) fn is_overfull(&self) -> bool {
+        !self.starved.is_empty()
+    }
+
+    /// Returns the oldest Service that lacks a pool for which there is room now.
+    pub(crate) fn next_starved(&self) -> Option<Arc<CompiledService>> {
+        let with_room = self.starved.iter().filter(|(_, family)| self.pools.has_room(**family));
+        let services = with_room.map(|(name, _)| &self.services[name].service);
+        services.min_by_key(|service| &service.created).cloned()
+    }
+
     /// Returns the settings and all Services, for slow work that must not hold the table's lock.
     pub(crate) fn snapshot(&self) -> (NodeSettings, Vec<Arc<CompiledService>>) {
         (self.settings.clone(), self.services().cloned().collect())
@@ -80,29 +143,32 @@ impl Table {
         self.visit_frontends(&frontends, &cluster_ips, &mut |key, value| delta.remove(key, value));
 
         let old_pools = self.services.remove(name).map(|entry| entry.pools).unwrap_or_default();
-        let (pools, lacks_pool) = self.update_pools(old_pools, new.as_deref(), delta);
-        self.update_claims(name, new.as_ref(), &frontends);
+        let (pools, full_family) = self.update_pools(old_pools, new.as_deref(), delta);
+        let refusals = new.as_deref().map(|new| refusals(&self.protected, new)).unwrap_or_default();
+        self.update_claims(name, new.as_ref(), &frontends, &refusals);
         self.faulty.remove(name);
+        self.starved.remove(name);
+        self.starved.extend(full_family.map(|family| (name.to_owned(), family)));
         if let Some(port) = old.and_then(|old| old.health_check_port) {
             self.health_checks.remove(&(port, name.to_owned()));
         }
         if let Some(service) = new {
-            if lacks_pool || !service.problems.is_empty() {
+            if full_family.is_some() || !refusals.is_empty() || !service.problems.is_empty() {
                 self.faulty.insert(name.to_owned());
             }
             self.health_checks.extend(service.health_check_port.map(|it| (it, name.to_owned())));
-            self.services.insert(name.to_owned(), Entry { service, pools, lacks_pool });
+            self.services.insert(name.to_owned(), Entry { service, pools, refusals });
         }
         self.visit_frontends(&frontends, &cluster_ips, &mut |key, value| delta.add(key, value));
     }
 
-    /// Returns the Service's new pools, and whether any could not be created.
+    /// Returns the Service's new pools, and the family of one that could not be created.
     fn update_pools(
         &mut self,
         mut pools: Vec<(PoolKey, PoolId)>,
         service: Option<&CompiledService>,
         delta: &mut Delta,
-    ) -> (Vec<(PoolKey, PoolId)>, bool) {
+    ) -> (Vec<(PoolKey, PoolId)>, Option<Family>) {
         let mut desired = BTreeMap::new();
         if let Some(service) = service {
             for port in &service.ports {
@@ -115,15 +181,16 @@ impl Table {
         for (key, id) in pools.extract_if(.., |(key, _)| !desired.contains_key(key)) {
             self.pools.delete(key, id, delta);
         }
-        let mut updated = Vec::with_capacity(desired.len());
+        let (mut updated, mut full_family) = (Vec::with_capacity(desired.len()), None);
         for (key, endpoints) in &desired {
             if let Some(id) = find_pool(&pools, *key).or_else(|| self.pools.create(*key, delta)) {
                 self.pools.set_endpoints(id, endpoints, delta);
                 updated.push((*key, id));
+            } else {
+                full_family = Some(Family::of(key.cluster_ip.ip));
             }
         }
-        let lacks_pool = updated.len() < desired.len();
-        (updated, lacks_pool)
+        (updated, full_family)
     }
 
     /// Replaces the claims of the named Service. `affected` has its old and its new frontends.
@@ -132,27 +199,33 @@ impl Table {
         name: &str,
         new: Option<&Arc<CompiledService>>,
         affected: &BTreeSet<Frontend>,
+        refusals: &Refusals,
     ) {
-        for frontend in affected {
-            let claims = self.claims.entry(*frontend).or_insert_with(|| Vec::with_capacity(1));
-            claims.retain(|claim| claim.service.name != name);
-        }
+        let mut new_claims = BTreeMap::<Frontend, Vec<Claim>>::new();
         if let Some(service) = new {
             for (port_index, port) in service.ports.iter().enumerate() {
-                for (kind, frontend) in port.frontends() {
-                    let claim = Claim { service: service.clone(), kind, port_index };
-                    let claims = self.claims.entry(frontend).or_default();
-                    let at = claims.partition_point(|it| it.precedence() <= claim.precedence());
-                    claims.insert(at, claim);
+                for (kind, frontend) in
+                    port.frontends().filter(|(_, to)| !refusals.contains_key(to))
+                {
+                    let is_bypassed_by_node = is_bypassed_by_node(&self.protected, kind, frontend);
+                    let claim =
+                        Claim { service: service.clone(), kind, port_index, is_bypassed_by_node };
+                    new_claims.entry(frontend).or_insert_with(|| Vec::with_capacity(1)).push(claim);
                 }
             }
         }
         for frontend in affected {
+            let old = self.claims.remove(frontend).unwrap_or_default();
+            let holder = old.first().map(|claim| claim.service.clone());
+            let mut claims = new_claims.remove(frontend).unwrap_or_default();
+            claims.extend(old.into_iter().filter(|claim| claim.service.name != name));
+            sort_claims(&mut claims, holder.as_ref().map(|service| service.name.as_str()));
             self.contested.remove(frontend);
-            match self.claims[frontend].len() {
-                0 => drop(self.claims.remove(frontend)),
-                1 => {}
-                _ => drop(self.contested.insert(*frontend)),
+            if claims.len() > 1 {
+                self.contested.insert(*frontend);
+            }
+            if !claims.is_empty() {
+                self.claims.insert(*frontend, claims);
             }
         }
     }
@@ -168,6 +241,9 @@ impl Table {
             let Some(claim) = self.owner(frontend) else { continue };
             for (scope, policy) in scopes(&claim.service, claim.kind) {
                 visit(Key::Frontend(scope, frontend), Value::Target(self.target(claim, policy)));
+            }
+            if claim.is_bypassed_by_node {
+                visit(Key::Bypassed(frontend), Value::Member);
             }
             if let (FrontendKind::LoadBalancer, Some(ranges)) =
                 (claim.kind, &claim.port().source_ranges)
@@ -250,22 +326,44 @@ impl Table {
         self.get(name).filter(|_| *found == port)
     }
 
-    /// Returns each Service that is not served as specified, once per reason.
+    /// Returns each Service that is not served as specified, once per reason. Only the first few
+    /// frontends that a Service does not get are listed.
     pub(crate) fn problems(&self) -> Vec<(&CompiledService, String)> {
+        let belongs_to = |frontend: &Frontend, user: &str| {
+            format!("{}/{} belongs to {user}", frontend.address(), frontend.protocol_name())
+        };
         let mut all = Vec::new();
-        for Entry { service, lacks_pool, .. } in self.faulty.iter().map(|name| &self.services[name])
-        {
+        for name in &self.faulty {
+            let Entry { service, refusals, .. } = &self.services[name];
+            let is_starved = self.starved.contains_key(name);
             let limit =
-                lacks_pool.then(|| format!("the limit of {MAX_POOLS} Service ports is reached"));
-            all.extend(service.problems.iter().cloned().chain(limit).map(|why| (&**service, why)));
+                is_starved.then(|| format!("the limit of {MAX_POOLS} Service ports is reached"));
+            let refused = refusals.iter().take(MAX_SERVICE_PROBLEMS);
+            let refused = refused.map(|(frontend, user)| belongs_to(frontend, user));
+            let reasons = service.problems.iter().cloned().chain(limit).chain(refused);
+            all.extend(reasons.map(|why| (&**service, why)));
         }
+        let mut losses = BTreeMap::<&str, usize>::new();
         for frontend in &self.contested {
             let claims = &self.claims[frontend];
-            let (address, protocol) = (frontend.address(), frontend.protocol_name());
-            let why = format!("{address}/{protocol} belongs to Service {}", claims[0].service.name);
-            all.extend(claims[1..].iter().map(|claim| (&*claim.service, why.clone())));
+            for Claim { service, .. } in &claims[1..] {
+                let count = losses.entry(&service.name).or_default();
+                *count += 1;
+                if *count <= MAX_SERVICE_PROBLEMS {
+                    let holder = format!("Service {}", claims[0].service.name);
+                    all.push((&**service, belongs_to(frontend, &holder)));
+                }
+            }
         }
         all
+    }
+}
+
+/// Puts the winner first. The order of the others does not depend on who has held the frontend.
+fn sort_claims(claims: &mut [Claim], holder: Option<&str>) {
+    claims.sort_by(|a, b| a.precedence(holder).cmp(&b.precedence(holder)));
+    if let [_, others @ ..] = claims {
+        others.sort_by(|a, b| a.precedence(None).cmp(&b.precedence(None)));
     }
 }
 

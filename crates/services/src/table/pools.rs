@@ -82,6 +82,10 @@ impl Pools {
         *slots = updated;
     }
 
+    pub(super) fn has_room(&self, family: Family) -> bool {
+        self.per_family.get(&family).is_none_or(|count| *count < MAX_POOLS)
+    }
+
     pub(crate) fn endpoints(&self, id: PoolId) -> &[SocketAddr] {
         self.endpoints.get(&id).map_or(&[], Vec::as_slice)
     }
