@@ -192,8 +192,10 @@ pub(crate) async fn wire(
         ipam: ipam.clone(),
         addresses: overlay.addresses.clone(),
         dataplane: dataplane.clone(),
+        protected: protected.subscribe(),
     };
     let balancer = Balancer::start(inputs, &mut tasks)?;
+    tasks.add(protected.run(overlay.addresses.clone()));
 
     let readiness = ReadinessSources {
         config: config.clone(),

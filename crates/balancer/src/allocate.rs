@@ -1,17 +1,18 @@
 //! Decides which addresses each Service should have. The Services' status is the only record.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use weft_config::LoadBalancerConfig;
 use weft_host::text::join_first;
+use weft_kube::protected::SYSTEM_NAMESPACE;
 use weft_proto::Family;
 
-use crate::cluster::{ClusterView, Liveness};
+use crate::cluster::Liveness;
 use crate::objects::{Service, oldest_first};
+use crate::plan::Context;
 use crate::resources::Pool;
-use crate::settings::Settings;
-use crate::store::Objects;
+use crate::sharing::{Applicant, Users};
 
 /// Maximum number of addresses that are assigned to Services.
 const MAX_ADDRESSES: usize = 4096;
@@ -36,76 +37,77 @@ pub(crate) fn is_managed(config: &LoadBalancerConfig, service: &Service) -> bool
 /// Returns the assignment of each managed Service. `unconfirmed` has the assignments that may have
 /// been written, although the watch has not shown them yet.
 pub(crate) fn allocate(
-    config: &LoadBalancerConfig,
-    objects: &Objects,
-    settings: &Settings,
-    cluster: &ClusterView,
+    context: Context<'_>,
     unconfirmed: &BTreeMap<String, Vec<IpAddr>>,
 ) -> BTreeMap<String, Assignment> {
+    let applicants: Vec<_> = oldest_first(&context.objects.services)
+        .into_iter()
+        .filter(|(_, service)| service.is_load_balancer())
+        .map(|(key, service)| Applicant::new(key, service, &context.cluster.protected))
+        .collect();
     let mut allocator = Allocator {
-        config,
-        objects,
-        settings,
-        cluster,
-        node_addresses: cluster.node_addresses(),
+        context,
+        node_addresses: context.cluster.node_addresses(),
         users: BTreeMap::new(),
         cursors: BTreeMap::new(),
     };
-    let mut services = oldest_first(&objects.services);
-    services.retain(|(_, it)| it.is_load_balancer());
-    // Every Service holds its current addresses before any new one is assigned.
-    for (_, service) in &services {
+    // Every Service holds its current addresses before any new one is assigned. If two holders
+    // conflict, one of them has been edited, and the one that changed last loses.
+    let mut holders = Vec::from_iter(&applicants);
+    holders.sort_by_cached_key(|service| service.metadata.resource_version.parse::<u64>().ok());
+    for service in holders {
         allocator.hold(service, &service.addresses());
     }
-    for (key, service) in &services {
-        allocator.hold(service, unconfirmed.get(*key).map_or(&[], Vec::as_slice));
+    for service in &applicants {
+        allocator.hold(service, unconfirmed.get(service.key).map_or(&[], Vec::as_slice));
     }
-    services.retain(|(_, it)| is_managed(config, it));
+    let mut managed = Vec::from_iter(&applicants);
+    managed.retain(|service| is_managed(&context.config.load_balancer, service));
     // Requests go first, so that an automatic choice cannot take a requested address.
-    services.sort_by_key(|(_, it)| requested_addresses(it).is_ok_and(|all| all.is_empty()));
-    let assign = |(key, service): (&String, _)| {
-        let assignment = allocator.assign(service, unconfirmed.get(key));
+    managed
+        .sort_by_cached_key(|service| requested_addresses(service).is_ok_and(|all| all.is_empty()));
+    let mut assignments = BTreeMap::new();
+    for service in managed {
+        let assignment = allocator.assign(service, unconfirmed.get(service.key));
         allocator.hold(service, &assignment.addresses);
-        (key.clone(), assignment)
-    };
-    services.into_iter().map(assign).collect()
+        assignments.insert(service.key.clone(), assignment);
+    }
+    assignments
 }
 
 struct Allocator<'a> {
-    config: &'a LoadBalancerConfig,
-    objects: &'a Objects,
-    settings: &'a Settings,
-    cluster: &'a ClusterView,
+    context: Context<'a>,
     node_addresses: BTreeSet<IpAddr>,
-    users: BTreeMap<IpAddr, Vec<&'a Service>>,
+    users: BTreeMap<IpAddr, Users<'a>>,
     /// For each range, by its first address: the number of leading addresses that are not free.
     cursors: BTreeMap<IpAddr, u128>,
 }
 
 impl<'a> Allocator<'a> {
     /// Records the Service as a user of those addresses that no other Service excludes it from.
-    fn hold(&mut self, service: &'a Service, addresses: &[IpAddr]) {
+    fn hold(&mut self, service: &'a Applicant<'a>, addresses: &[IpAddr]) {
         for &address in addresses {
-            if !self.holds(service, address) && self.check_sharing(service, address).is_ok() {
-                self.users.entry(address).or_default().push(service);
+            if self.check_sharing(service, address).is_ok() {
+                self.users.entry(address).or_default().add(service);
             }
         }
     }
 
-    fn holds(&self, service: &Service, address: IpAddr) -> bool {
-        self.users.get(&address).is_some_and(|all| all.iter().any(|it| std::ptr::eq(*it, service)))
+    fn holds(&self, service: &Applicant<'a>, address: IpAddr) -> bool {
+        self.users.get(&address).is_some_and(|users| users.contains(service))
     }
 
-    fn assign(&mut self, service: &Service, unconfirmed: Option<&Vec<IpAddr>>) -> Assignment {
+    fn assign(&mut self, service: &Applicant<'a>, unconfirmed: Option<&Vec<IpAddr>>) -> Assignment {
         let mut current = unconfirmed.cloned().unwrap_or_else(|| service.addresses());
         let is_known = |it: &IpAddr| {
-            self.settings.pool_of(*it).is_some()
-                || self.config.uses_node_addresses && self.node_addresses.contains(it)
+            self.context.settings.pool_of(*it).is_some()
+                || self.context.config.load_balancer.uses_node_addresses
+                    && self.node_addresses.contains(it)
         };
         let was_assigned = service.assigned_condition().is_some_and(|it| it.status == "True");
         if service.has_ingress()
             && !service.addresses().iter().any(is_known)
-            && (!was_assigned || self.settings.has_invalid_pool)
+            && (!was_assigned || self.context.settings.has_invalid_pool)
         {
             let error = "its current address is in no valid pool, so weft does not announce it";
             return Assignment {
@@ -114,7 +116,11 @@ impl<'a> Allocator<'a> {
                 is_foreign: true,
             };
         }
-        current.retain(|it| is_known(it) && self.holds(service, *it));
+        current.retain(|address| {
+            is_known(address)
+                && self.holds(service, *address)
+                && self.check_protection(service, *address).is_ok()
+        });
         match self.choose(service, &current) {
             Ok(addresses) => Assignment { addresses, ..Assignment::default() },
             // A request that cannot be met does not cost the Service its working address.
@@ -122,7 +128,11 @@ impl<'a> Allocator<'a> {
         }
     }
 
-    fn choose(&mut self, service: &Service, current: &[IpAddr]) -> Result<Vec<IpAddr>, String> {
+    fn choose(
+        &mut self,
+        service: &Applicant<'a>,
+        current: &[IpAddr],
+    ) -> Result<Vec<IpAddr>, String> {
         let (requested, families) = (requested_addresses(service)?, families(service));
         if let Some(extra) = requested.iter().find(|it| !families.contains(&Family::of(**it))) {
             return Err(format!(
@@ -150,12 +160,16 @@ impl<'a> Allocator<'a> {
     }
 
     /// Checks that the Service may have this address of a pool.
-    fn check_address(&self, service: &Service, address: IpAddr) -> Result<(), String> {
-        let (name, pool) =
-            self.settings.pool_of(address).ok_or_else(|| format!("{address} is in no pool"))?;
+    fn check_address(&self, service: &Applicant<'a>, address: IpAddr) -> Result<(), String> {
+        let (name, pool) = self
+            .context
+            .settings
+            .pool_of(address)
+            .ok_or_else(|| format!("{address} is in no pool"))?;
         if !self.admits(name, pool, service) {
             return Err(format!("{address} is in the pool {name}, which this Service may not use"));
         }
+        self.check_protection(service, address)?;
         if self.holds(service, address) {
             return Ok(());
         }
@@ -170,55 +184,75 @@ impl<'a> Allocator<'a> {
 
     fn is_reserved(&self, address: IpAddr) -> bool {
         self.node_addresses.contains(&address)
-            || self.settings.egress_ips.values().any(|it| it.addresses.contains(&address))
+            || self.context.settings.egress_ips.values().any(|it| it.addresses.contains(&address))
     }
 
     fn admits(&self, name: &str, pool: &Pool, Service { metadata, .. }: &Service) -> bool {
         metadata.annotation("address-pool").is_none_or(|it| it == name)
             && pool.admits_namespace(
                 &metadata.namespace,
-                self.objects.namespace_labels(&metadata.namespace),
+                self.context.objects.namespace_labels(&metadata.namespace),
             )
             && crate::resources::matches_any(&pool.service_selectors, &metadata.labels)
     }
 
-    fn check_sharing(&self, service: &Service, address: IpAddr) -> Result<(), String> {
-        let is_virtual = !self.node_addresses.contains(&address);
-        for other in
-            self.users.get(&address).into_iter().flatten().filter(|it| !std::ptr::eq(**it, service))
-        {
-            let has_port = |protocol, number| {
-                other.spec.ports.iter().any(|it| (it.protocol(), it.number()) == (protocol, number))
-            };
-            let has_local_policy = service.has_local_policy() || other.has_local_policy();
-            let why = if is_virtual
-                && sharing_key(service).is_none_or(|it| Some(it) != sharing_key(other))
-            {
-                "sharing needs the same allow-shared-ip annotation on both"
-            } else if service.spec.ports.iter().any(|it| has_port(it.protocol(), it.number())) {
-                "both use the same port"
-            } else if is_virtual && has_local_policy && service.spec.selector != other.spec.selector
-            {
-                "sharing with externalTrafficPolicy Local needs the same selector"
-            } else {
-                continue;
-            };
-            return Err(format!("Service {} has {address}, and {why}", other.metadata.key()));
+    fn check_sharing(&self, service: &Applicant<'a>, address: IpAddr) -> Result<(), String> {
+        let Some(users) = self.users.get(&address) else { return Ok(()) };
+        let result = users.check(service, !self.node_addresses.contains(&address));
+        result.map_err(|(other, why)| format!("Service {other} has {address}, and {why}"))
+    }
+
+    /// Checks that the Service would not intercept the traffic of the infrastructure at `address`.
+    fn check_protection(&self, service: &Applicant<'a>, address: IpAddr) -> Result<(), String> {
+        if let Some(user) = self.context.infrastructure_user(address) {
+            return Err(format!("{address} belongs to {user}"));
         }
-        Ok(())
+        let is_node = self.node_addresses.contains(&address);
+        if let Some((port, user)) = service.reserved_port.filter(|_| is_node) {
+            return Err(format!("port {port} on the nodes' addresses belongs to {user}"));
+        }
+        let is_system = service.metadata.namespace == SYSTEM_NAMESPACE;
+        let is_allowed = |api: &SocketAddr| {
+            let has_port = service.ports.contains_tcp(api.port());
+            if is_node {
+                let is_endpoint = self.context.cluster.protected.api_endpoints.contains(api);
+                return !has_port || is_system && !is_endpoint;
+            }
+            // The administrator may put a Service in front of the API server, and that must stay.
+            let is_served =
+                self.users.get(&address).is_some_and(|users| users.ports.contains_tcp(api.port()));
+            let pool = self.context.settings.pool_of(address);
+            is_served
+                || has_port
+                    && (is_system || pool.is_some_and(|(_, pool)| pool.has_namespace_limits()))
+        };
+        match self.api_servers_at(address).find(|api| !is_allowed(api)) {
+            Some(api) => Err(format!("{api} belongs to the API server")),
+            None => Ok(()),
+        }
+    }
+
+    fn api_servers_at(&self, address: IpAddr) -> impl Iterator<Item = SocketAddr> {
+        let protected = &self.context.cluster.protected;
+        let all = protected.api_addresses.iter().chain(&protected.api_endpoints);
+        all.copied().filter(move |api| api.ip() == address)
     }
 
     /// Returns a shared or free address of a pool, or else the nodes' addresses.
-    fn find_addresses(&mut self, service: &Service, family: Family) -> Result<Vec<IpAddr>, String> {
+    fn find_addresses(
+        &mut self,
+        service: &Applicant<'a>,
+        family: Family,
+    ) -> Result<Vec<IpAddr>, String> {
         let named = service.metadata.annotation("address-pool");
-        let mut pools = Vec::from_iter(&self.settings.pools);
+        let mut pools = Vec::from_iter(&self.context.settings.pools);
         pools.retain(|(name, pool)| {
             (named.is_some() || pool.auto_assign != Some(false))
                 && self.admits(name, pool, service)
                 && pool.addresses.iter().any(|it| it.family() == family)
         });
         pools.sort_by_key(|(_, it)| (it.priority.unwrap_or(u32::MAX), !it.is_restricted()));
-        let shared = sharing_key(service).and_then(|_| {
+        let shared = service.sharing_key().and_then(|_| {
             let mut used = self.users.keys().copied().filter(|it| Family::of(*it) == family);
             used.find(|it| {
                 pools.iter().any(|(_, pool)| pool.contains(*it))
@@ -237,7 +271,9 @@ impl<'a> Allocator<'a> {
             (_, Some(name)) => {
                 Err(format!("there is no {family} pool `{name:.64}` that this Service may use"))
             }
-            _ if self.config.uses_node_addresses => self.find_node_addresses(service, family),
+            _ if self.context.config.load_balancer.uses_node_addresses => {
+                self.find_node_addresses(service, family)
+            }
             _ => Err(format!("no pool assigns {family} addresses to this Service")),
         }
     }
@@ -251,7 +287,10 @@ impl<'a> Allocator<'a> {
                         // The subnet-router anycast address.
                         IpAddr::V6(it) => it.to_bits() as u64 == 0,
                     };
-                if !is_avoided && !self.users.contains_key(&address) && !self.is_reserved(address) {
+                let is_infrastructure = self.context.infrastructure_user(address).is_some()
+                    || self.api_servers_at(address).next().is_some();
+                let is_used = self.users.contains_key(&address) || self.is_reserved(address);
+                if !is_avoided && !is_infrastructure && !is_used {
                     return Some(address);
                 }
                 *self.cursors.entry(range.first).or_default() += 1;
@@ -262,30 +301,31 @@ impl<'a> Allocator<'a> {
 
     fn find_node_addresses(
         &self,
-        service: &Service,
+        service: &Applicant<'a>,
         family: Family,
     ) -> Result<Vec<IpAddr>, String> {
         let key = service.metadata.key();
-        let endpoints = self.objects.slices_of(&key).flat_map(|it| it.endpoints.iter().flatten());
+        let endpoints =
+            self.context.objects.slices_of(&key).flat_map(|it| it.endpoints.iter().flatten());
         let hosts: BTreeSet<&str> = endpoints
             .filter(|it| service.has_local_policy() && it.is_serving())
             .map(crate::objects::Endpoint::node)
             .collect();
-        let nodes = self.cluster.members.iter().filter(|(name, it)| {
+        let nodes = self.context.cluster.members.iter().filter(|(name, it)| {
             it.liveness != Liveness::Down && (hosts.is_empty() || hosts.contains(name.as_str()))
         });
         let addresses = nodes
             .filter_map(|(_, it)| it.underlay.iter().copied().find(|it| Family::of(*it) == family));
-        let addresses: Vec<_> = addresses.take(MAX_NODE_ADDRESSES).collect();
-        addresses.iter().try_for_each(|it| self.check_sharing(service, *it))?;
-        Some(addresses)
-            .filter(|it| !it.is_empty())
-            .ok_or_else(|| format!("no node has an {family} address"))
+        let (mut usable, mut error) = (Vec::new(), format!("no node has an {family} address"));
+        for address in addresses.take(MAX_NODE_ADDRESSES) {
+            match self.check_protection(service, address) {
+                Ok(()) => usable.push(address),
+                Err(why) => error = why,
+            }
+        }
+        usable.iter().try_for_each(|address| self.check_sharing(service, *address))?;
+        if usable.is_empty() { Err(error) } else { Ok(usable) }
     }
-}
-
-fn sharing_key(service: &Service) -> Option<&str> {
-    service.metadata.annotation("allow-shared-ip")
 }
 
 /// Returns the IP families of the Service, the primary one first.

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use tokio::sync::watch;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_dataplane::DataplaneHandle;
+use weft_kube::protected::Protected;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_overlay::addresses::OverlayAddresses;
@@ -49,6 +51,7 @@ pub(crate) struct ClusterView {
     pub is_leader: bool,
     /// The MTU of the tunnel.
     pub mtu: u32,
+    pub protected: Arc<Protected>,
 }
 
 impl ClusterView {
@@ -74,6 +77,7 @@ pub(crate) struct ClusterObserver {
     pub consensus: ConsensusHandle,
     pub addresses: Arc<OverlayAddresses>,
     pub dataplane: DataplaneHandle,
+    pub protected: watch::Receiver<Arc<Protected>>,
     /// Whether each member is alive, and since when.
     pub transitions: BTreeMap<NodeId, (bool, Instant)>,
 }
@@ -124,6 +128,7 @@ impl ClusterObserver {
             blocks: ledger.blocks_of(self.mesh.me()).map(|it| it.prefix).collect(),
             is_leader: self.consensus.is_leader(),
             mtu: self.dataplane.mtu(),
+            protected: self.protected.borrow().clone(),
         })
     }
 }

@@ -290,7 +290,8 @@ impl Engine {
         if !self.inputs.store.watches.is_complete() {
             return;
         }
-        let Context { config, objects, settings, cluster, .. } = self.inputs.context();
+        let context = self.inputs.context();
+        let Context { objects, cluster, .. } = context;
         let unconfirmed = std::mem::take(&mut self.service_writes).into_iter().filter_map(
             |((subject, version), status)| {
                 let NewStatus::Assigned(assignment) = status else { return None };
@@ -298,18 +299,19 @@ impl Engine {
                     .then_some((subject.key, assignment.addresses))
             },
         );
-        let assignments =
-            allocate(&config.load_balancer, objects, settings, cluster, &unconfirmed.collect());
+        let assignments = allocate(context, &unconfirmed.collect());
         self.allocation_problems.clear();
         for (key, service) in &objects.services {
             let (subject, assignment) =
                 (Subject::new("Service", &service.metadata), assignments.get(key));
             let update = service_update(service, assignment);
-            let waiting =
-                update.as_ref().map(|_| "the consensus leader has not updated its status");
-            let error = assignment.and_then(|it| it.error.as_deref()).or(waiting);
-            self.allocation_problems
-                .extend(error.map(|why| subject.problem(Reason::LoadBalancerPending, why)));
+            let reason = Reason::LoadBalancerPending;
+            if let Some(why) = assignment.and_then(|assignment| assignment.error.as_deref()) {
+                self.allocation_problems.push(subject.author_problem(reason, why));
+            } else if update.is_some() {
+                let why = "the consensus leader has not updated its status";
+                self.allocation_problems.push(subject.problem(reason, why));
+            }
             self.service_writes.extend(
                 update
                     .filter(|_| cluster.is_leader)

@@ -20,6 +20,7 @@ use weft_host::pending_tasks::PendingTasks;
 use weft_kube::Kube;
 use weft_kube::events::Emitter;
 use weft_kube::problem_events::publish_problems;
+use weft_kube::protected::Protected;
 use weft_layer2::{Announcer, AnnouncerConfig, NodeKey, TICK};
 use weft_mesh::MeshHandle;
 use weft_netlink::nft::table::Table;
@@ -35,7 +36,7 @@ use crate::failure_detector::{FailureDetector, PROBE_INTERVAL};
 use crate::nft::TABLE;
 use crate::plan::egress::Attachment;
 use crate::plan::routes::PASSWORD_SECRET;
-use crate::problem::Subject;
+use crate::problem::{Problem, Subject};
 use crate::{cache, port_usage};
 
 /// Number of updates that may wait for the engine. One update can be a page of 500 objects.
@@ -61,6 +62,8 @@ pub struct BalancerInputs {
     pub addresses: Arc<OverlayAddresses>,
     /// The source of the tunnel's MTU.
     pub dataplane: DataplaneHandle,
+    /// The addresses that no Service may take.
+    pub protected: watch::Receiver<Arc<Protected>>,
 }
 
 /// The running load balancer.
@@ -74,8 +77,16 @@ pub struct Balancer {
 impl Balancer {
     /// Starts the load balancer if it is configured, and otherwise removes what it has left.
     pub fn start(inputs: BalancerInputs, tasks: &mut PendingTasks) -> Result<Option<Arc<Self>>> {
-        let BalancerInputs { config, kubernetes, mesh, consensus, ipam, addresses, dataplane } =
-            inputs;
+        let BalancerInputs {
+            config,
+            kubernetes,
+            mesh,
+            consensus,
+            ipam,
+            addresses,
+            dataplane,
+            protected,
+        } = inputs;
         let Some((kube, events)) = kubernetes.filter(|_| config.load_balancer.is_enabled) else {
             if config.load_balancer.is_enabled {
                 tracing::warn!("the load balancer is off, because it needs Kubernetes");
@@ -88,6 +99,7 @@ impl Balancer {
             consensus,
             addresses,
             dataplane,
+            protected,
             transitions: BTreeMap::new(),
         };
         let outputs = Arc::new(Outputs {
@@ -216,7 +228,10 @@ impl Balancer {
     /// Returns one health condition for each kind of problem.
     pub fn conditions(&self) -> Vec<Condition> {
         let mut by_reason = BTreeMap::new();
-        for condition in lock(&self.outputs.problems).iter().map(|it| &it.condition) {
+        let mut all =
+            Vec::from_iter(lock(&self.outputs.problems).iter().map(Problem::node_condition));
+        all.sort_by_key(|condition| std::cmp::Reverse(condition.health));
+        for condition in all {
             by_reason
                 .entry(condition.reason.clone())
                 .and_modify(|(_, more)| *more += 1)

@@ -25,6 +25,7 @@ mod problem;
 mod report;
 mod resources;
 mod settings;
+mod sharing;
 mod store;
 #[cfg(test)]
 mod tests;

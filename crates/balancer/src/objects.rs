@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
+use weft_kube::protected::parse_service_ip;
 use weft_kube::watch::Watched;
 
 /// The type of the condition that marks a Service whose address weft has assigned.
@@ -187,6 +188,8 @@ impl Service {
 #[serde(default)]
 pub(crate) struct EndpointSlice {
     pub metadata: Metadata,
+    #[serde(rename = "addressType", skip_serializing)]
+    pub address_type: String,
     pub ports: Option<Vec<Port>>,
     pub endpoints: Option<Vec<Endpoint>>,
 }
@@ -209,7 +212,7 @@ struct EndpointConditions {
 
 impl Endpoint {
     pub(crate) fn address(&self) -> Option<IpAddr> {
-        self.addresses.as_ref()?.first()?.parse().ok()
+        parse_service_ip(self.addresses.as_ref()?.first()?)
     }
 
     /// Returns the node's name, which is empty for an endpoint outside the cluster.

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use weft_host::text::sanitize;
+use weft_kube::protected::SYSTEM_NAMESPACE;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::objects::Metadata;
@@ -36,6 +37,14 @@ impl Subject {
     pub(crate) fn problem(&self, reason: Reason, why: &str) -> Problem {
         Problem { subject: Some(self.clone()), ..Problem::new(reason, &format!("{self}: {why}")) }
     }
+
+    /// Returns a problem that the object's author can cause. Outside the administrator's namespace,
+    /// it does not degrade the node.
+    pub(crate) fn author_problem(&self, reason: Reason, why: &str) -> Problem {
+        let is_note =
+            self.key.split_once('/').is_some_and(|(namespace, _)| namespace != SYSTEM_NAMESPACE);
+        Problem { is_note, ..self.problem(reason, why) }
+    }
 }
 
 impl std::fmt::Display for Subject {
@@ -48,6 +57,8 @@ impl std::fmt::Display for Subject {
 pub(crate) struct Problem {
     pub subject: Option<Subject>,
     pub condition: Condition,
+    /// Whether the problem is only a note in the node's status. The object still gets a warning.
+    is_note: bool,
 }
 
 impl Problem {
@@ -84,6 +95,13 @@ impl Problem {
         Self {
             subject: None,
             condition: Condition::new(Health::Degraded, reason, sanitize(message), hint),
+            is_note: false,
         }
+    }
+
+    /// Returns the condition for the node's status.
+    pub(crate) fn node_condition(&self) -> Condition {
+        let health = if self.is_note { Health::Ok } else { self.condition.health };
+        Condition { health, ..self.condition.clone() }
     }
 }

@@ -115,7 +115,13 @@ impl Pool {
 
     /// Returns true if only some Services may use the pool.
     pub(crate) fn is_restricted(&self) -> bool {
-        self.namespaces.len() + self.namespace_selectors.len() + self.service_selectors.len() > 0
+        self.has_namespace_limits() || !self.service_selectors.is_empty()
+    }
+
+    /// Returns true if the administrator has chosen who may use the pool. Any user can set the labels
+    /// of a Service, so a Service selector does not count.
+    pub(crate) fn has_namespace_limits(&self) -> bool {
+        !self.namespaces.is_empty() || !self.namespace_selectors.is_empty()
     }
 }
 

@@ -194,7 +194,8 @@ impl Store {
                 all.remove(&key);
                 slices.extend((!all.is_empty()).then_some((owner, all)));
             }
-            if let Some(mut slice) = slice {
+            // The API server does not check the addresses of this type, and no proxy uses them.
+            if let Some(mut slice) = slice.filter(|slice| slice.address_type != "FQDN") {
                 let metadata = std::mem::take(&mut slice.metadata);
                 if let Some(service) = metadata.labels.get("kubernetes.io/service-name") {
                     let owner = format!("{}/{service}", metadata.namespace);

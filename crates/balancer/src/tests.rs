@@ -1,22 +1,32 @@
 //! Tests of allocation, validation, port shares and the conversion of MetalLB's objects.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde_json::{Value, from_value, json};
 use weft_config::{Config, Flags, MapEnv};
+use weft_kube::protected::Protected;
+use weft_kube::watch::Update;
 
 use crate::allocate::allocate;
 use crate::api::writer::{service_update, to_json};
 use crate::cluster::{ClusterView, Member};
 use crate::metallb::convert;
+use crate::plan::Context;
 use crate::plan::egress::{port_blocks, update_shares};
+use crate::plan::lan::LanView;
 use crate::settings::{PORT_BLOCKS, Settings};
-use crate::store::Objects;
+use crate::store::{ApiUpdate, Objects, Store};
 
 #[derive(Default)]
 struct World {
     objects: Objects,
     settings: Settings,
+    cluster: ClusterView,
+    lan: LanView,
+    /// The last resource version.
+    version: u64,
 }
 
 impl World {
@@ -35,26 +45,47 @@ impl World {
         self.objects.services.insert(name.into(), from_value(service).unwrap());
     }
 
+    /// Changes a Service's port, as its author would.
+    fn set_port(&mut self, name: &str, port: u16) {
+        let service = self.objects.services.get_mut(name).unwrap();
+        service.spec.ports = from_value(json!([{"port": port}])).unwrap();
+        self.version += 1;
+        service.metadata.resource_version = self.version.to_string();
+    }
+
+    /// Adds the nodes 192.0.2.101 and 192.0.2.102. Without a pool, Services get their addresses.
+    fn add_nodes(&mut self) {
+        for number in [101, 102] {
+            let member =
+                Member { underlay: vec![IpAddr::from([192, 0, 2, number])], ..Member::default() };
+            self.cluster.members.insert(number.to_string(), member);
+        }
+    }
+
+    fn protected(&mut self) -> &mut Protected {
+        Arc::make_mut(&mut self.cluster.protected)
+    }
+
     /// Allocates and writes the status. Returns each Service's address, with `!` for an error.
     fn reconcile(&mut self) -> String {
-        let config = Config::parse(&MapEnv::new([("NODE_NAME", "n1")]), &Flags::new())
-            .unwrap()
-            .load_balancer;
-        self.settings = Settings::validate(&config, &self.objects, &[], &self.settings.valid_specs);
-        let mut results = Vec::new();
-        for (name, it) in allocate(
-            &config,
+        let env = MapEnv::new([("NODE_NAME", "n1"), ("LOAD_BALANCER_RANGE", "nodes")]);
+        let config = Config::parse(&env, &Flags::new()).unwrap();
+        self.settings = Settings::validate(
+            &config.load_balancer,
             &self.objects,
-            &self.settings,
-            &ClusterView::default(),
-            &BTreeMap::new(),
-        ) {
+            &[],
+            &self.settings.valid_specs,
+        );
+        let Self { objects, settings, cluster, lan, .. } = &*self;
+        let context = Context { config: &config, objects, settings, cluster, lan };
+        let mut results = Vec::new();
+        for (name, it) in allocate(context, &BTreeMap::new()) {
             let service = self.objects.services.get_mut(&name).unwrap();
             if let Some(update) = service_update(service, Some(&it)) {
                 service.status = from_value(to_json(&update)).unwrap();
             }
             assert_eq!(service_update(service, Some(&it)), None);
-            let address = String::from_iter(it.addresses.iter().map(ToString::to_string));
+            let address = Vec::from_iter(it.addresses.iter().map(ToString::to_string)).join(",");
             results.push(format!(
                 "{name}={}{}",
                 address.replace("192.0.2.", ""),
@@ -88,6 +119,115 @@ fn sharing_needs_the_same_key_and_different_ports() {
         world.add_service(name, port, &json!({"metallb.io/allow-shared-ip": key}));
     }
     assert_eq!(world.reconcile(), "a=1 b=1 c=2 d=3 e=4");
+}
+
+#[test]
+fn an_edited_service_cannot_take_the_port_of_a_newer_one() {
+    let mut world = World::default();
+    world.put_pool("lan", &json!({"addresses": ["192.0.2.1-192.0.2.9"]}));
+    for (name, port) in [("a", 81), ("b", 80)] {
+        world.add_service(name, port, &json!({"weft.io/allow-shared-ip": "true"}));
+    }
+    assert_eq!(world.reconcile(), "a=1 b=1");
+    world.set_port("a", 80);
+    assert_eq!(world.reconcile(), "a=2 b=1");
+
+    let mut world = World::default();
+    world.add_nodes();
+    world.add_service("a", 81, &json!({}));
+    world.add_service("b", 80, &json!({}));
+    assert_eq!(world.reconcile(), "a=101,102 b=101,102");
+    world.set_port("a", 80);
+    assert_eq!(world.reconcile(), "a=! b=101,102");
+    assert_eq!(world.reconcile(), "a=! b=101,102");
+}
+
+#[test]
+fn sharing_with_a_local_policy_needs_the_same_selector_as_every_user() {
+    let mut world = World::default();
+    world.put_pool("lan", &json!({"addresses": ["192.0.2.1-192.0.2.9"]}));
+    for (name, port, app, policy) in [
+        ("a", 1, "x", "Cluster"),
+        ("b", 2, "y", "Cluster"),
+        ("c", 3, "x", "Local"),
+        ("d", 1, "x", "Cluster"),
+        ("e", 2, "y", "Cluster"),
+    ] {
+        world.add_service(name, port, &json!({"weft.io/allow-shared-ip": "key"}));
+        let spec = &mut world.objects.services.get_mut(name).unwrap().spec;
+        spec.selector = [("app".to_owned(), app.to_owned())].into();
+        spec.external_traffic_policy = policy.to_owned();
+    }
+    assert_eq!(world.reconcile(), "a=1 b=1 c=2 d=2 e=3");
+}
+
+#[test]
+fn no_service_gets_a_port_of_the_control_plane_on_the_nodes() {
+    let mut world = World::default();
+    world.add_nodes();
+    world.protected().api_endpoints.insert("192.0.2.101:8443".parse().unwrap());
+    world.protected().agent_ports.push(("TCP", 6782));
+    world.add_service("a", 80, &json!({}));
+    for (port, expected) in [(6443, "!"), (2379, "!"), (10250, "!"), (6782, "!"), (8443, "102")] {
+        world.set_port("a", 80);
+        assert_eq!(world.reconcile(), "a=101,102");
+        world.set_port("a", port);
+        assert_eq!(world.reconcile(), format!("a={expected}"), "port {port}");
+    }
+}
+
+#[test]
+fn no_service_gets_or_keeps_the_address_of_the_gateway_or_the_api_server() {
+    let mut world = World::default();
+    world.put_pool("lan", &json!({"addresses": ["192.0.2.1-192.0.2.9"]}));
+    for name in ["a", "b", "c"] {
+        world.add_service(name, 80, &json!({}));
+    }
+    assert_eq!(world.reconcile(), "a=1 b=2 c=3");
+    world.protected().gateways.insert([192, 0, 2, 1].into());
+    world.protected().api_addresses.insert("192.0.2.2:6443".parse().unwrap());
+    world.lan.api_vips.insert([192, 0, 2, 3].into());
+    for (name, address) in [("d", "192.0.2.1"), ("e", "192.0.2.2"), ("f", "192.0.2.3")] {
+        world.add_service(name, 80, &json!({"weft.io/loadBalancerIPs": address}));
+    }
+    assert_eq!(world.reconcile(), "a=4 b=5 c=6 d=! e=! f=!");
+    world.set_port("e", 6443);
+    assert_eq!(world.reconcile(), "a=4 b=5 c=6 d=! e=! f=!");
+}
+
+#[test]
+fn the_administrator_can_put_a_service_in_front_of_the_api_server() {
+    let mut world = World::default();
+    world.put_pool("lan", &json!({"addresses": ["192.0.2.1-192.0.2.9"]}));
+    world.add_service("existing", 443, &json!({}));
+    assert_eq!(world.reconcile(), "existing=1");
+    world.protected().api_addresses =
+        ["192.0.2.1:443", "192.0.2.2:443"].map(|api| api.parse().unwrap()).into();
+    world.add_service("new", 443, &json!({"weft.io/loadBalancerIPs": "192.0.2.2"}));
+    assert_eq!(world.reconcile(), "existing=1 new=!");
+    world.objects.services.get_mut("new").unwrap().metadata.namespace = "kube-system".into();
+    assert_eq!(world.reconcile(), "existing=1 new=2");
+}
+
+#[test]
+fn endpoints_cannot_lead_to_the_loopback_address() {
+    let mut store = Store::default();
+    for (name, address_type, address) in [
+        ("a", "FQDN", "169.254.169.254"),
+        ("b", "IPv4", "127.0.0.1"),
+        ("c", "IPv6", "::ffff:127.0.0.1"),
+        ("d", "IPv4", "10.32.0.1"),
+    ] {
+        let slice = json!({
+            "metadata": {"namespace": "apps", "name": name, "labels": {"kubernetes.io/service-name": "x"}},
+            "addressType": address_type, "endpoints": [{"addresses": [address]}],
+        });
+        store.apply(ApiUpdate::Slices(Update::Put(from_value(slice).unwrap())));
+    }
+    let endpoints =
+        store.objects.slices_of("apps/x").flat_map(|slice| slice.endpoints.iter().flatten());
+    let addresses = Vec::from_iter(endpoints.filter_map(crate::objects::Endpoint::address));
+    assert_eq!(addresses, [IpAddr::from([10, 32, 0, 1])]);
 }
 
 #[test]

@@ -40,6 +40,9 @@ pub(crate) fn collect_virtual_ips<'a>(
 ) -> VirtualIps<'a> {
     let (mut all, node_addresses) = (VirtualIps::new(), context.cluster.node_addresses());
     let unused = |address| {
+        if context.infrastructure_user(address).is_some() {
+            return None;
+        }
         let (pool_name, pool) =
             context.settings.pool_of(address).filter(|_| !node_addresses.contains(&address))?;
         let is_node_selected = matches_any(&pool.node_selectors, context.objects.node_labels());

@@ -131,7 +131,8 @@ impl Planner<'_> {
             proxy_reason: unsupported.map(str::to_owned),
             detached_nodes: BTreeSet::new(),
         };
-        for port in &self.service.spec.ports {
+        // With more ports, the service proxy forwards, and the first ones show whether it has endpoints.
+        for port in self.service.spec.ports.iter().take(MAX_PORTS) {
             let endpoints = self.endpoints(port);
             for endpoint in
                 endpoints.values().filter(|it| !is_local || it.node() == self.context.cluster.me)

@@ -14,8 +14,11 @@ use crate::resources::{Announcement, Pool};
 pub(crate) struct LanView {
     /// The names of the other nodes on each interface's LAN.
     pub neighbors: BTreeMap<String, BTreeSet<String>>,
-    /// The addresses that a node of the cluster has owned since another host last answered for them.
+    /// The addresses that a node of the cluster has owned since other software or another host last answered for them.
     pub claimed: BTreeSet<IpAddr>,
+    /// The addresses that `agent api-vip` has held since this agent started.
+    #[serde(skip)]
+    pub api_vips: BTreeSet<IpAddr>,
     #[serde(skip)]
     pub report: Report,
 }
@@ -36,9 +39,14 @@ impl LanView {
             let current = members.map(|(name, _)| name.clone()).collect();
             has_changed |= std::mem::replace(known, current) != *known;
         }
+        for address in report.api_vips.iter().chain(&cluster.protected.api_vips) {
+            has_changed |= self.api_vips.insert(*address);
+        }
         for (address, holders) in &report.holders {
             match holders.first() {
-                Some(Holder::OtherHost(_)) => self.claimed.remove(address),
+                Some(Holder::OtherHost(_) | Holder::OtherSoftware(_)) => {
+                    self.claimed.remove(address)
+                }
                 Some(_) => self.claimed.insert(*address),
                 None => continue,
             };
@@ -69,6 +77,22 @@ impl LanView {
 mod tests {
     use super::*;
     use crate::cluster::Member;
+
+    #[test]
+    fn an_address_is_claimed_only_while_weft_holds_it() {
+        let (address, node) = (IpAddr::from([192, 0, 2, 1]), NodeKey::of("b"));
+        let mut lan = LanView::default();
+        for (holder, is_claimed) in [
+            (Holder::OtherSoftware(node), false),
+            (Holder::Node(node), true),
+            (Holder::SilentNode([1; 6]), true),
+            (Holder::OtherSoftware(node), false),
+        ] {
+            let report = Report { holders: [(address, vec![holder])].into(), ..Report::default() };
+            lan.update(report, &ClusterView::default());
+            assert_eq!(lan.claimed.contains(&address), is_claimed, "{holder:?}");
+        }
+    }
 
     #[test]
     fn a_silent_neighbor_stays_until_the_interface_has_listened_long_enough() {

@@ -7,6 +7,8 @@ pub(crate) mod frontends;
 pub(crate) mod lan;
 pub(crate) mod routes;
 
+use std::net::IpAddr;
+
 use weft_config::Config;
 
 use self::lan::LanView;
@@ -22,4 +24,17 @@ pub(crate) struct Context<'a> {
     pub settings: &'a Settings,
     pub cluster: &'a ClusterView,
     pub lan: &'a LanView,
+}
+
+impl Context<'_> {
+    /// Returns the user of an address that weft must neither assign nor announce.
+    pub(crate) fn infrastructure_user(&self, address: IpAddr) -> Option<&'static str> {
+        let protected = &self.cluster.protected;
+        if self.lan.api_vips.contains(&address) || protected.api_vips.contains(&address) {
+            return Some("`agent api-vip`");
+        }
+        let is_gateway =
+            protected.gateways.contains(&address) && !protected.nodes.contains(&address);
+        is_gateway.then_some("the nodes' gateway")
+    }
 }
