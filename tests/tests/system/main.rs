@@ -77,6 +77,7 @@ mod takeover_masquerade;
 mod takeover_node;
 mod takeover_obstacles;
 mod takeover_undo;
+mod tenants;
 mod trust;
 mod ui;
 mod upgrade;
