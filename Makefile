@@ -26,6 +26,8 @@
 #   make fuzz TARGET=wire SECONDS=60   coverage-guided fuzzing; TARGET=all runs every target
 #   make sim [SECONDS=180]        simulate clusters with fault injection; options: SEEDS, NODES, SEED,
 #                                 SCHEDULE; LONG=1: use a build optimized for speed
+#   make soak [SECONDS=3600]      random changes and faults on real agents, compared with a model;
+#                                 SEED=17 replays one run
 #   make sim-mutants              check that the simulator detects deliberately injected bugs
 #   make test-encryption          WireGuard tests, on Debian's kernel in a VM
 #   make test-kernels             eBPF and data plane tests on Linux 5.10 and 6.1, in a VM
@@ -218,6 +220,12 @@ sim:
 	    SIM_SECONDS="$(or $(SECONDS),$(if $(SEEDS),,$(or $(SIM_SECONDS),180)))" \
 	    $(if $(LONG),cargo test --profile sim --locked -p weft-sim,$(CARGO_TEST)) \
 	    --lib -- --ignored --exact --nocapture tests::sim
+
+soak:
+	@bash tests/setup.sh test
+	@$(MAKE) --no-print-directory build
+	SOAK_SEED="$(SEED)" SOAK_SECONDS="$(SECONDS)" $(CARGO_TEST) --test system -- \
+	    --ignored --exact --nocapture soak::a_long_run_finds_no_false_all_clear
 
 sim-mutants:
 	@bash tests/setup.sh build

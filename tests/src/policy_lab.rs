@@ -95,6 +95,15 @@ impl PolicyLab {
         server: apiserver::Builder,
         change: impl FnOnce(Builder) -> Builder,
     ) -> Result<Self> {
+        Self::with_spare_nodes(server, 0, change)
+    }
+
+    /// Like [`Self::with`], but the last `spares` nodes have no Node object and do not start.
+    pub fn with_spare_nodes(
+        server: apiserver::Builder,
+        spares: usize,
+        change: impl FnOnce(Builder) -> Builder,
+    ) -> Result<Self> {
         let mut cluster = change(Cluster::builder().nodes(3)).stopped().start()?;
         let underlay = cluster.underlay();
         let api = server
@@ -105,12 +114,15 @@ impl PolicyLab {
             .context("cannot start the lab's API server")?;
         let file = cluster.directory().join("kubeconfig");
         api.write_kubeconfig(&file)?;
-        for number in 1..=cluster.nodes().len() {
+        let count = cluster.nodes().len();
+        for number in 1..=count {
             let node = cluster.node_mut(number);
-            api.put(&objects::node(&node.plan.name, node.plan.address))?;
             let path = file.display().to_string();
             node.spec_mut().env.push(("KUBECONFIG".to_owned(), path));
-            node.start()?;
+            if number + spares <= count {
+                api.put(&objects::node(&node.plan.name, node.plan.address))?;
+                node.start()?;
+            }
         }
         cluster.wait_ready()?;
         Ok(Self { pods: BTreeMap::new(), prober: Prober::new(&PORTS), cluster, api })

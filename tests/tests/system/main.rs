@@ -68,6 +68,7 @@ mod scripts;
 mod service_proxy;
 mod services;
 mod settings;
+mod soak;
 mod storm;
 mod takeover;
 mod takeover_checks;
