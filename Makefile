@@ -8,6 +8,7 @@
 #   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run
 #   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
 #                                 DIR; PROXY=iptables: kube-proxy's mode; FAMILY=4 or 6: single stack
+#   make e2e-upgrade [FROM=v0.1.0]   upgrade, roll back and remove weft on Kubernetes, with all features
 #   make release-check [ARGS="upgrade msrv"]   run the checks that are too slow for .ci/run; takes hours
 #   make bench                    run bench-attach, then bench-datapath
 #   make bench-attach             CNI ADD and DEL latency, compared with the bare kernel operations
@@ -82,7 +83,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: pictures bench-compare bench-ui bench-load-balancer bench-multicast release-check test-kernels test-quick build-tests bpf bpf-check
+.PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-multicast release-check test-kernels test-quick build-tests bpf bpf-check
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -238,7 +239,7 @@ e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),
 e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
 # The tests with kubeadm, Helm, CronJobs or kube-proxy's nftables mode need a current Kubernetes.
-e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::service_proxy --skip least_privilege --skip domain_names --skip multicast --skip k3s)
+e2e: E2E ?= e2e --skip e2e::lifecycle $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::service_proxy --skip e2e::tenant --skip least_privilege --skip domain_names --skip multicast --skip k3s)
 e2e:
 	@bash tests/kubernetes/check "$(KUBERNETES)" "$(PROXY)" "$(FAMILY)"
 	@bash tests/kubernetes/build
@@ -247,6 +248,10 @@ e2e:
 	WEFT_IMAGE=$(CURDIR)/target/image-e2e/weft-docker.tar WEFT_E2E_SHORT=$(SHORT) \
 	    $(CARGO_TEST) --test system -- \
 	    $(E2E) --ignored --nocapture --test-threads 1 $(ARGS)
+
+e2e-upgrade:
+	@previous=$$(bash tests/upgrade/previous $(or $(FROM),1c5d3994)) && \
+	    WEFT_PREVIOUS_BIN_DIR=$$previous $(MAKE) --no-print-directory e2e E2E=e2e::lifecycle
 
 # Installs what `e2e` needs.
 kubernetes:

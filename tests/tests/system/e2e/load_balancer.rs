@@ -22,12 +22,12 @@ use super::{CLUSTER_TIMEOUT, ingress};
 use crate::load_balancer::lab::{mac_of, resource, wait_ping};
 use crate::service_proxy::lab::request;
 
-fn read_file(path: &str) -> Result<String> {
+pub(super) fn read_file(path: &str) -> Result<String> {
     Ok(std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path))?)
 }
 
 /// Returns an unused address of the nodes' subnet in each family of the cluster.
-fn spare_addresses(cluster: &KubeCluster, host: u8) -> Vec<IpAddr> {
+pub(super) fn spare_addresses(cluster: &KubeCluster, host: u8) -> Vec<IpAddr> {
     let address = |family: &Family| match family {
         Family::V4 => IpAddr::from([172, 30, 0, host]),
         Family::V6 => IpAddr::from([0xfd00, 0x30, 0, 0, 0, 0, 0, host.into()]),

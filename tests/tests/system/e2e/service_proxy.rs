@@ -136,8 +136,13 @@ pub(super) fn set_env(cluster: &KubeCluster, assignments: &str) -> Result {
     let kubectl = cluster.kubectl();
     let command = format!("-n {NAMESPACE} set env daemonset/weft {assignments}");
     kubectl.run(&Vec::from_iter(command.split(' ')))?;
-    kubectl
-        .run_long(&["-n", NAMESPACE, "rollout", "status", "daemonset/weft", "--timeout=240s"])
+    wait_for_rollout(cluster, "daemonset/weft")
+}
+
+pub(super) fn wait_for_rollout(cluster: &KubeCluster, name: &str) -> Result {
+    cluster
+        .kubectl()
+        .run_long(&["-n", NAMESPACE, "rollout", "status", name, "--timeout=240s"])
         .map(drop)
 }
 
