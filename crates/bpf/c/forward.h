@@ -27,6 +27,18 @@ static __always_inline bool may_forward(const struct __sk_buff *skb, const struc
     return hop_limit(frame) > 1 && fits_mtu(skb, frame, flow);
 }
 
+// `state.pod_mtu` is outdated until the agent notices that an MTU was lowered. TCP follows the new
+// MSS or retransmits, but a datagram would be lost. So a datagram to a pod also takes the slow path
+// if it is larger than those that the slow path has delivered for its flow.
+static __always_inline bool may_forward_busy(const struct __sk_buff *skb, const struct frame *frame,
+                                             const struct flow_entry *entry,
+                                             const struct flow *flow)
+{
+    return may_forward(skb, frame, flow) &&
+           (flow->next_hop != NEXT_HOP_POD ||
+            large_datagram_len(skb, &flow->key) <= entry->max_datagram_len);
+}
+
 // Sets the tunnel key the same way as the routes do.
 static __always_inline void set_tunnel_key(struct __sk_buff *skb, const struct flow *flow)
 {

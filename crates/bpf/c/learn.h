@@ -37,18 +37,24 @@ static __always_inline enum next_hop read_tunnel_key(struct __sk_buff *skb, stru
 }
 
 // Stores a flow in the table, unless another flow has recently been learned in its slot.
-static __always_inline void store_flow(struct flow *flow)
+// `datagram_len` is the large_datagram_len() of the packet that the flow is learned from.
+static __always_inline void store_flow(struct flow *flow, __u64 datagram_len)
 {
     keep_on_stack(flow);
     __u64 key_hash = hash_key(&flow->key);
     struct flow_entry *entry = lookup_entry(slot_index(key_hash));
     if (!entry)
         return;
-    if (!has_key(entry, &flow->key)) {
+    bool is_known = has_key(entry, &flow->key);
+    if (!is_known) {
         if (entry->flow.learned_at + 2 * CONFIG(flow_ttl_ns) > flow->learned_at)
             return;
         entry->bytes = 0;
     }
+    if (flow->next_hop == NEXT_HOP_POD &&
+        (!is_known || entry->flow.egress.ifindex != flow->egress.ifindex ||
+         datagram_len > entry->max_datagram_len))
+        entry->max_datagram_len = datagram_len;
     flow->hash = hash_flow(flow, key_hash);
     copy64(&entry->flow, flow, sizeof(*flow));
     state.last_learned = flow->learned_at;
@@ -92,5 +98,5 @@ static __always_inline void learn_flow(struct __sk_buff *skb, bool is_tunnel)
 
     flow.egress = flow.key;
     if (complete_flow(skb, frame, is_tunnel, &flow))
-        store_flow(&flow);
+        store_flow(&flow, large_datagram_len(skb, &flow.key));
 }

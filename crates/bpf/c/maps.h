@@ -83,9 +83,13 @@ struct flow_entry {
     union {
         // For a flow into the tunnel.
         struct outer outer;
-        // For a flow out of the tunnel: the time of the last packet that only the VXLAN device may
-        // decapsulate.
-        __u64 held_at;
+        // For a flow to a pod.
+        struct {
+            // The time of the last packet that only the VXLAN device may decapsulate.
+            __u64 held_at;
+            // The highest large_datagram_len() that the slow path has delivered to the pod.
+            __u64 max_datagram_len;
+        };
     };
     // When a packet last passed through the VXLAN device. For a flow into the tunnel, the time is
     // XORed with outer_hash(), so it does not decode to a recent time if `outer` is partially

@@ -82,6 +82,17 @@ static __always_inline bool has_ecn_bits(const struct frame *frame)
 #endif
 }
 
+// Returns the IP length of a UDP packet, or of its GSO segments. Returns 0 for TCP, and for
+// datagrams that are small enough to bypass the VXLAN device.
+static __always_inline __u64 large_datagram_len(const struct __sk_buff *skb,
+                                                const struct tuple *key)
+{
+    if (!(key->ifindex & UDP_BIT))
+        return 0;
+    __u64 frame_len = skb->gso_size ? MIN_UDP_LEN + skb->gso_size : skb->len;
+    return frame_len > CONFIG(max_bypass_len) ? frame_len - ETH_HLEN : 0;
+}
+
 // Returns the values of `ip_start` and `after_ports` in the arrival record.
 static __always_inline __be32 ip_start(const struct frame *frame)
 {

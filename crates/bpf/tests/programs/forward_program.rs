@@ -266,9 +266,36 @@ fn udp_payload_is_not_read_as_tcp_flags() {
 #[test]
 fn a_packet_above_the_pod_mtu_takes_the_slow_path() {
     for_each_flow(|node, packet| {
-        node.insert(&Entry::new(packet, POD));
+        node.insert(&Entry::new(packet, POD).with_max_datagram_len(TUNNEL_MTU));
         assert_delivered(node, &packet.with_ip_len(POD_MTU));
         assert_slow_path(node, &packet.with_ip_len(POD_MTU + 1));
+    });
+}
+
+#[test]
+fn a_datagram_above_those_that_the_slow_path_has_delivered_takes_the_slow_path() {
+    for first_packet in [false, true] {
+        for_each_flow_with(Config { first_packet, ..CONFIG }, &[UDP], |node, packet| {
+            node.insert(&Entry::new(packet, POD));
+            assert_delivered(node, &packet.with_ip_len(1010));
+            assert_slow_path(node, &packet.with_ip_len(1011));
+            node.insert(&Entry::new(packet, POD).with_max_datagram_len(1200));
+            assert_delivered(node, &packet.with_ip_len(1200));
+            assert_slow_path(node, &packet.with_ip_len(1201));
+            let batch = packet.with_ip_len(3000);
+            let gso_size = (1200 - (3000 - batch.payload.len())) as u32;
+            let skb = Skb { gso_size, ..Skb::default() };
+            assert!(node.run(Program::Forward, &batch.bytes(), &skb).redirect.is_some());
+            assert_slow_path_with(node, &batch, &Skb { gso_size: gso_size + 1, ..skb });
+        });
+    }
+}
+
+#[test]
+fn a_tcp_segment_needs_only_to_fit_the_pod_mtu() {
+    for_each_tcp_flow(|node, packet| {
+        node.insert(&Entry::new(packet, POD));
+        assert_delivered(node, &packet.with_ip_len(POD_MTU));
     });
 }
 
@@ -286,7 +313,7 @@ fn a_packet_above_the_tunnel_mtu_takes_the_slow_path() {
 #[test]
 fn each_segment_of_a_gso_packet_must_fit_the_mtu() {
     for_each_flow(|node, packet| {
-        node.insert(&Entry::new(packet, POD));
+        node.insert(&Entry::new(packet, POD).with_max_datagram_len(TUNNEL_MTU));
         for options_len in [0, 12, 40] {
             let packet = packet.with(|it| it.tcp_options_len = options_len).with_ip_len(3000);
             let gso_size = (POD_MTU - (3000 - packet.payload.len())) as u32;

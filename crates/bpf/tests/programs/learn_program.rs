@@ -5,7 +5,7 @@ use weft_proto::names::VNI;
 use crate::forward_program::{BPF_F_TUNINFO_IPV6, forward};
 use crate::harness::{
     CONFIG, DEVICE, NOW, Node, Outcome, Program, SECOND, Skb, State, for_each_flow,
-    for_each_tcp_flow,
+    for_each_flow_with, for_each_tcp_flow,
 };
 use crate::model::{ACK, Entry, FIN, POD, Packet, ROUTED, RST, SYN, TCP, TUNNEL4, TUNNEL6, UDP};
 
@@ -194,6 +194,24 @@ fn learning_a_flow_again_keeps_its_byte_count_and_tunnel_state() {
         node.insert(&entry.with(|it| (it.learned_at, it.next_hop) = (NOW - SECOND, ROUTED)));
         learn(node, Program::LearnPod, packet, &selected());
         node.assert_entry(&entry);
+    });
+}
+
+#[test]
+fn the_largest_datagram_is_recorded_for_each_flow_and_pod() {
+    for_each_flow_with(CONFIG, &[UDP], |node, packet| {
+        let entry = learned(packet, POD);
+        for (length, largest) in [(100, 0), (1200, 1200), (1100, 1200), (100, 1200), (1201, 1201)] {
+            learn(node, Program::LearnPod, &packet.with_ip_len(length), &selected());
+            node.assert_entry(&entry.with_max_datagram_len(largest));
+        }
+        let other_pod = Entry::between(packet, [INGRESS_IFINDEX, DEVICE + 1], POD);
+        let other_flow = Entry { learned_at: 0, ..learned(&packet.reply(), POD) };
+        for previous in [other_pod, other_flow] {
+            node.set_slot(&entry.key, &previous.with_max_datagram_len(1300).encode());
+            learn(node, Program::LearnPod, packet, &selected());
+            node.assert_entry(&entry);
+        }
     });
 }
 

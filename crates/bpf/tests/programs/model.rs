@@ -253,6 +253,11 @@ impl Entry {
         Self { outer: outer.try_into().unwrap(), vxlan_seen_at, ..self.clone() }
     }
 
+    /// Returns a copy of an entry for a pod, to which the slow path has delivered this IP length.
+    pub(crate) fn with_max_datagram_len(&self, length: usize) -> Self {
+        self.with(|entry| entry.outer[8..16].copy_from_slice(&(length as u64).to_ne_bytes()))
+    }
+
     fn hashed_fields(&self) -> Vec<u8> {
         let (next_hop, learned_at) = (self.next_hop.to_ne_bytes(), self.learned_at.to_ne_bytes());
         [&self.key[..], &self.egress, &LEARNED_MACS, &next_hop, &self.remote, &learned_at].concat()

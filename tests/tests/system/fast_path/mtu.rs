@@ -6,16 +6,18 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use nix::libc;
 use weft_lab::netns::Netns;
-use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 use super::{PORT, forwarded_packets, install_forward_counters, wait_programs};
 
 const SMALL_MTU: &str = "1300";
 /// A UDP payload that fits the tunnel, but not a pod with [`SMALL_MTU`].
 pub(super) const OVERSIZED_PAYLOAD_LEN: usize = 1350;
+/// IPv4 without and with "don't fragment", and IPv6.
+const CASES: [(usize, bool); 3] = [(0, false), (0, true), (1, true)];
 
 /// Restarts an agent with a faked kernel release of 6.1, so that it builds the programs for Linux
 /// before 6.7.
@@ -60,6 +62,44 @@ pub(super) fn ignore_path_mtu(socket: &UdpSocket, dont_fragment: bool) -> std::i
     if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
+/// Makes a new UDP flow busy, and checks that its first oversized datagram is fragmented, or reported
+/// to the sender. `family` is an index into the pods' addresses.
+fn check_oversized_datagram(
+    node: &Node,
+    [client, server]: [&Pod; 2],
+    (family, dont_fragment): (usize, bool),
+    once_busy: impl FnOnce() -> Result,
+) -> Result {
+    let address = server.result.addresses()[family].addr();
+    let at = SocketAddr::new(address, PORT);
+    let receiver = server.netns().run(|| UdpSocket::bind(at))??;
+    let own = client.result.addresses()[family].addr();
+    let sender = client.netns().run(|| UdpSocket::bind((own, 0)))??;
+    sender.connect(at)?;
+    receiver.connect(sender.local_addr()?)?;
+    ignore_path_mtu(&sender, dont_fragment)?;
+    [&sender, &receiver].iter().try_for_each(|end| end.set_read_timeout(Some(WAIT_TIMEOUT)))?;
+    wait_until("small datagrams to skip the stack", WAIT_TIMEOUT, || {
+        let before = forwarded_packets(node, address)?;
+        for (from, to) in [(&sender, &receiver), (&receiver, &sender)].repeat(50) {
+            from.send(b"x")?;
+            to.recv(&mut [0])?;
+        }
+        Ok(forwarded_packets(node, address)? == before)
+    })?;
+    once_busy()?;
+    let mut datagram = [0; OVERSIZED_PAYLOAD_LEN];
+    sender.send(&datagram)?;
+    if dont_fragment {
+        let error = sender.recv(&mut datagram).map_err(|error| error.raw_os_error());
+        ensure!(error == Err(Some(libc::EMSGSIZE)), "{own} to {at}: {error:?}");
+    } else {
+        let length = receiver.recv(&mut datagram).with_context(|| format!("{own} to {at}"))?;
+        ensure!(length == OVERSIZED_PAYLOAD_LEN, "{own} to {at}: truncated");
+    }
+    Ok(())
+}
+
 #[test]
 fn a_datagram_above_the_pods_mtu_is_fragmented_or_reported() -> Result {
     let mut cluster = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48").start()?;
@@ -71,39 +111,30 @@ fn a_datagram_above_the_pods_mtu_is_fragmented_or_reported() -> Result {
         install_forward_counters(node)?;
         wait_programs(node)?;
         for client in &clients {
-            for (family, dont_fragment) in [(0, false), (0, true), (1, true)] {
-                let address = server.result.addresses()[family].addr();
-                let at = SocketAddr::new(address, PORT);
-                let receiver = server.netns().run(|| UdpSocket::bind(at))??;
-                let own = client.result.addresses()[family].addr();
-                let sender = client.netns().run(|| UdpSocket::bind((own, 0)))??;
-                sender.connect(at)?;
-                receiver.connect(sender.local_addr()?)?;
-                ignore_path_mtu(&sender, dont_fragment)?;
-                [&sender, &receiver]
-                    .iter()
-                    .try_for_each(|end| end.set_read_timeout(Some(WAIT_TIMEOUT)))?;
-                wait_until("small datagrams to skip the stack", WAIT_TIMEOUT, || {
-                    let before = forwarded_packets(node, address)?;
-                    for (from, to) in [(&sender, &receiver), (&receiver, &sender)].repeat(50) {
-                        from.send(b"x")?;
-                        to.recv(&mut [0])?;
-                    }
-                    Ok(forwarded_packets(node, address)? == before)
-                })?;
-                let mut datagram = [0; OVERSIZED_PAYLOAD_LEN];
-                sender.send(&datagram)?;
-                if dont_fragment {
-                    let error = sender.recv(&mut datagram).map_err(|error| error.raw_os_error());
-                    ensure!(error == Err(Some(libc::EMSGSIZE)), "{own} to {at}: {error:?}");
-                } else {
-                    ensure!(
-                        receiver.recv(&mut datagram)? == OVERSIZED_PAYLOAD_LEN,
-                        "{own} to {at}: truncated"
-                    );
-                }
+            for case in CASES {
+                check_oversized_datagram(node, [client, server], case, || Ok(()))?;
             }
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_datagram_is_not_lost_before_the_agent_notices_a_lower_mtu() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).range("10.32.0.0/12,fd00:10::/48").start()?;
+    restart_as_linux_6_1(&mut cluster, 1)?;
+    let (node, pods) = (cluster.node(1), cluster.add_pods(1 + CASES.len())?);
+    cluster.assert_reachable(&pods)?;
+    install_forward_counters(node)?;
+    wait_programs(node)?;
+    for (server, case) in pods[1..].iter().zip(CASES) {
+        check_oversized_datagram(node, [&pods[0], server], case, || {
+            node.freeze()?;
+            shrink_mtu(node, &server.netns(), &server.host_veth())
+        })?;
+        // The programs know only the smallest MTU of all pods.
+        node.exec(&["ip", "link", "set", &server.host_veth(), "mtu", "1500"])?;
+        node.thaw()?;
     }
     Ok(())
 }
