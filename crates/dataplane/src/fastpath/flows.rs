@@ -108,10 +108,10 @@ impl Flows {
         pause
     }
 
-    /// Returns the counters of the connections that have left the connection tables. Their
-    /// `total_bytes` also include the connections that are still there.
-    pub fn history(&self) -> HashMap<FlowKey, FlowHistory> {
-        self.connections().map(|it| it.history()).unwrap_or_default()
+    /// Calls `each` for the connections in the connection tables, and returns the counters of those
+    /// that have left them. `total_bytes` includes both. Handovers wait until this returns.
+    pub fn snapshot(&self, each: &mut dyn FnMut(&Entry)) -> HashMap<FlowKey, FlowHistory> {
+        self.connections().map(|connections| connections.snapshot(each)).unwrap_or_default()
     }
 
     /// Prepares the connection tables for a change to a device's programs. Keep the result until the
@@ -220,7 +220,9 @@ impl bypass::Bypass for Flows {
     }
 
     fn for_each_connection(&self, each: &mut dyn FnMut(&Entry)) {
-        self.connections().inspect(|it| it.for_each(each));
+        if let Some(connections) = self.connections() {
+            connections.entries().for_each(|entry| each(&entry));
+        }
     }
 }
 

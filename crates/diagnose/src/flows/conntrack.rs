@@ -1,11 +1,11 @@
 //! Dumps the kernel's conntrack table, including its byte counters.
 
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
 use nix::libc::NETLINK_NETFILTER;
-use weft_dataplane::{FlowBytes, Flows as FastFlows};
-use weft_netlink::bypass::Bypass;
+use weft_dataplane::{FlowBytes, FlowHistory, FlowKey, Flows as FastFlows};
 use weft_netlink::conntrack::uapi::IPS_SEEN_REPLY;
 use weft_netlink::conntrack::{self, Entry, Filter, Tuple};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
@@ -39,25 +39,46 @@ pub(super) struct Connection {
     pub(super) rate_counters: Option<[u64; 2]>,
 }
 
-/// Calls `each` for every conntrack entry in the calling thread's network namespace. The byte
-/// counts include the fast path's counters in `fast`. This function blocks.
+/// Calls `each` for every connection in the calling thread's network namespace, and for each flow's
+/// history. The byte counts include the fast path's counters in `bytes`. This function blocks.
 pub(super) fn dump(
-    fast: &FlowBytes,
-    mut each: impl FnMut(&Connection),
+    fast: &FastFlows,
+    bytes: &FlowBytes,
+    each: impl FnMut(&Connection),
 ) -> Result<(), NetlinkError> {
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
-    conntrack::dump(&mut netfilter, Filter::All, |entry| each(&to_connection(entry, fast)))
+    let read_conntrack = |each: EachEntry<'_>| conntrack::dump(&mut netfilter, Filter::All, each);
+    merge(|each| fast.snapshot(each), read_conntrack, bytes, each)
 }
 
-/// Calls `each` for the connections that only the fast path tracks, and for each flow's history.
+type EachEntry<'a> = &'a mut dyn FnMut(&Entry);
+
+/// Combines the fast path's connection table and its history with conntrack.
 ///
-/// Rates are computed for each flow as a whole. Otherwise the bytes of a connection would count
-/// again when they move to the history.
-pub(super) fn dump_fast_path(fast: &FastFlows, mut each: impl FnMut(&Connection)) {
-    let (flows, no_bytes) = (fast.history(), FlowBytes::new());
-    fast.for_each_connection(&mut |entry| {
+/// Connections move only from the table to conntrack. Reading the table first therefore misses none,
+/// and a connection that moves between the two reads is recognized by its tuple.
+///
+/// The table's rates are computed for each flow as a whole. Otherwise the bytes of a connection
+/// would count again when they move to the history.
+fn merge(
+    read_table: impl FnOnce(EachEntry<'_>) -> HashMap<FlowKey, FlowHistory>,
+    read_conntrack: impl FnOnce(EachEntry<'_>) -> Result<(), NetlinkError>,
+    bytes: &FlowBytes,
+    mut each: impl FnMut(&Connection),
+) -> Result<(), NetlinkError> {
+    let (mut in_table, no_bytes) = (HashSet::new(), FlowBytes::new());
+    let hash_tuple =
+        |entry: &Entry| BuildHasherDefault::<DefaultHasher>::new().hash_one(entry.original);
+    let flows = read_table(&mut |entry| {
+        in_table.insert(hash_tuple(entry));
         each(&Connection { rate_counters: None, ..to_connection(entry, &no_bytes) });
     });
+    read_conntrack(&mut |entry| {
+        let connection = to_connection(entry, bytes);
+        // Conntrack counts only the bytes since the handover.
+        let only_bytes = Connection { count: 0, open: false, ..connection };
+        each(if in_table.contains(&hash_tuple(entry)) { &only_bytes } else { &connection });
+    })?;
     for (key, history) in flows {
         let (count, bytes) = history.recent();
         each(&Connection {
@@ -71,6 +92,7 @@ pub(super) fn dump_fast_path(fast: &FastFlows, mut each: impl FnMut(&Connection)
             ..to_connection(&key.to_entry(), &no_bytes)
         });
     }
+    Ok(())
 }
 
 pub(super) fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
@@ -107,6 +129,34 @@ mod tests {
     use weft_netlink::conntrack::uapi::TCP_CONNTRACK_TIME_WAIT;
 
     use super::*;
+
+    #[test]
+    fn a_connection_is_counted_once_whenever_it_is_handed_over() {
+        let entry = Entry::new(17, ([10, 32, 0, 2], 40_000).into(), ([10, 32, 0, 3], 53).into());
+        for reads_before_handover in 0..=2 {
+            let reads = std::cell::Cell::new(0);
+            let is_handed_over = || reads.replace(reads.get() + 1) >= reads_before_handover;
+            let read_table = |each: EachEntry<'_>| {
+                if !is_handed_over() {
+                    each(&entry);
+                }
+                HashMap::new()
+            };
+            let read_conntrack = |each: EachEntry<'_>| {
+                if is_handed_over() {
+                    each(&entry);
+                }
+                Ok(())
+            };
+            let (mut count, mut open) = (0, 0);
+            merge(read_table, read_conntrack, &FlowBytes::new(), |connection| {
+                count += connection.count;
+                open += u32::from(connection.open);
+            })
+            .unwrap();
+            assert_eq!((count, open), (1, 1), "after {reads_before_handover} reads");
+        }
+    }
 
     #[test]
     fn the_server_is_taken_from_the_reply_tuple() {

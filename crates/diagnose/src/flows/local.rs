@@ -198,9 +198,8 @@ fn take_snapshot(
     let bytes =
         fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
 
-    conntrack::dump(&bytes, |connection| builder.add(connection))
+    conntrack::dump(fast, &bytes, |connection| builder.add(connection))
         .map_err(|why| format!("cannot read the conntrack table: {why}"))?;
-    conntrack::dump_fast_path(fast, |connection| builder.add(connection));
     let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
     let interval =
         MIN_DUMP_INTERVAL.max(thread::cpu_time().saturating_sub(used) * DUMP_INTERVAL_FACTOR);

@@ -159,10 +159,13 @@ impl Connections {
         history
     }
 
-    /// Returns a [snapshot](History::snapshot) of the history.
-    pub(in crate::fastpath) fn history(&self) -> HashMap<FlowKey, FlowHistory> {
-        let current = self.tables.iter().flat_map(ConnectionTable::connections);
-        self.collect_evicted().snapshot(current.map(|(_, it)| to_entry(&it)))
+    /// Calls `each` for the [entries](Self::entries), and returns a [snapshot](History::snapshot) of
+    /// the history. The agent moves no connection to the history meanwhile.
+    pub(in crate::fastpath) fn snapshot(
+        &self,
+        each: &mut dyn FnMut(&Entry),
+    ) -> HashMap<FlowKey, FlowHistory> {
+        self.collect_evicted().snapshot(self.entries().inspect(|entry| each(entry)))
     }
 
     /// Makes the programs ignore the tables, which must have no open connections.
@@ -228,16 +231,11 @@ impl Connections {
         std::mem::take(&mut lock(&self.writer).stats)
     }
 
-    /// Calls `each` with the conntrack entry that each connection would have.
-    pub(in crate::fastpath) fn for_each(&self, each: &mut dyn FnMut(&Entry)) {
-        for table in &self.tables {
-            for (_, connection) in table.connections() {
-                // Conntrack deletes the entry of a refused connection at once.
-                if connection.state() == State::Close && !connection.has_reply() {
-                    continue;
-                }
-                each(&to_dated_entry(&connection));
-            }
-        }
+    /// Returns the conntrack entry that each connection would have.
+    pub(in crate::fastpath) fn entries(&self) -> impl Iterator<Item = Entry> {
+        let all = self.tables.iter().flat_map(ConnectionTable::connections);
+        // Conntrack deletes the entry of a refused connection at once.
+        all.filter(|(_, connection)| connection.state() != State::Close || connection.has_reply())
+            .map(|(_, connection)| to_dated_entry(&connection))
     }
 }
