@@ -152,7 +152,7 @@ define! { u32: NF_NAT_RANGE_PROTO_SPECIFIED = 1 << 1, NF_NAT_RANGE_PROTO_RANDOM_
 define! {
     i32: XT_RETURN = -5, IPT_SO_GET_INFO = 64, IPT_SO_GET_ENTRIES = 65;
     u16: XT_CONNTRACK_STATE = 1, XT_CONNTRACK_STATE_SNAT = 1 << 6, XT_CONNTRACK_STATE_DNAT = 1 << 7;
-    u8: IPT_INV_SRCIP = 0x08, IPT_INV_DSTIP = 0x10;
+    u8: IPT_INV_VIA_OUT = 0x02, IPT_INV_SRCIP = 0x08, IPT_INV_DSTIP = 0x10;
 }
 
 // linux/netfilter/nfnetlink.h, nfnetlink_log.h, nfnetlink_queue.h

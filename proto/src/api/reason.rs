@@ -105,6 +105,7 @@ reasons! {
         ConntrackFull,
         DataPath [LoggedWhenFound],
         Detour [LoggedWhenFound],
+        DockerUnfiltered,
         EgressIpBlocked,
         EgressPortsLow,
         Exhausted [KeepsOut],

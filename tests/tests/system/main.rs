@@ -16,6 +16,7 @@ mod detours;
 mod diagnose;
 mod disk_warnings;
 mod disks;
+mod docker_firewall;
 mod dry_run;
 mod dual_stack;
 mod duplicate_identity;

@@ -8,17 +8,17 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::super::facts::{ra_dependent_devices, underlay};
 use super::super::model::Op;
-use super::super::{observe, takeover};
+use super::super::{host_sysctls, observe, takeover};
 use super::{Driver, Sockets, nftables_error};
 use crate::error::{DataplaneError, netlink_error};
 use crate::firewall::transaction;
 use crate::foreign::accept_rules::Accepted;
 use crate::foreign::{
-    cni_chains, conntrack_usage, forward_chains, iptables_legacy, policy_routing,
+    cni_chains, conntrack_usage, docker, forward_chains, iptables_legacy, policy_routing,
 };
 use crate::repair_conflicts::as_repair;
 use crate::rp_filter_check;
-use crate::sysctl_paths::{accept_ra_path, ipv6_forwarding_path, rp_filter_path};
+use crate::sysctl_paths::{IP_FORWARD, accept_ra_path, ipv6_forwarding_path, rp_filter_path};
 use weft_host::machine::now_ms;
 use weft_host::text::format_utc;
 use weft_netlink::socket::NetlinkError;
@@ -149,14 +149,24 @@ impl Driver {
         }
     }
 
-    /// Reports foreign forward chains that drop pod traffic.
+    /// Reports foreign forward chains that drop pod traffic, or that leave Docker's containers open.
     fn check_forward_chains(&mut self) {
-        match self.sync_forward_accepts() {
+        let originals = self.config.run_dir.as_deref().and_then(host_sysctls::read);
+        let uplinks = underlay(&self.cache.observed, &self.config.underlay);
+        let host = docker::Host {
+            uplinks: uplinks.into_iter().map(|(device, _)| device).collect(),
+            weft_enabled_forwarding: originals
+                .is_some_and(|sysctls| sysctls.get(IP_FORWARD).is_some_and(|value| value == "0")),
+        };
+        match self.sync_forward_accepts(&host) {
             Ok(found) => {
                 let ranges = &self.target.desired.ranges;
                 let mut all =
                     forward_chains::conditions(forward_chains::blockers(&found.forward, ranges));
-                all.extend(iptables_legacy::conditions(ranges));
+                if !ranges.is_empty() {
+                    all.extend(forward_chains::docker_conditions(&found.forward));
+                }
+                all.extend(iptables_legacy::conditions(ranges, &host));
                 self.diagnostics.conditions.insert("forward", all);
                 self.diagnostics.firewall = found.default_deny;
             }
@@ -186,8 +196,12 @@ impl Driver {
 
     /// Maintains weft's accept rules in iptables' FORWARD chain. Returns the resulting state of the
     /// chains.
-    fn sync_forward_accepts(&mut self) -> Result<forward_chains::ForeignChains, NetlinkError> {
+    fn sync_forward_accepts(
+        &mut self,
+        host: &docker::Host,
+    ) -> Result<forward_chains::ForeignChains, NetlinkError> {
         let found = forward_chains::observe(&mut self.sockets.nft, &self.target.desired.ranges)?;
+        let found = found.on_host(host);
         if self.target.desired.ranges.is_empty() {
             // The desired state is not known yet.
             return Ok(found);
@@ -206,7 +220,8 @@ impl Driver {
         let what = "update accept rules in iptables' FORWARD chain";
         self.record_repair(edits.len(), what);
         self.diagnostics.conflicts.record(Instant::now(), [(what.to_owned(), 0)]);
-        forward_chains::observe(&mut self.sockets.nft, &self.target.desired.ranges)
+        let found = forward_chains::observe(&mut self.sockets.nft, &self.target.desired.ranges)?;
+        Ok(found.on_host(host))
     }
 
     fn record_repair(&mut self, count: usize, what: &str) {

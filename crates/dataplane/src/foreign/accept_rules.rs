@@ -1,13 +1,20 @@
-//! The accept rules that weft keeps in iptables' FORWARD chain. They are encoded as iptables
-//! encodes them, because it refuses to work with a chain that it cannot decode.
+//! The rules that weft keeps in iptables' filter table. They are encoded as iptables encodes them,
+//! because it refuses to work with a chain that it cannot decode.
+
+use std::collections::BTreeSet;
 
 use weft_netlink::nft::expr::Rule;
-use weft_netlink::uapi::{NF_ACCEPT, XT_CONNTRACK_STATE_DNAT, XT_CONNTRACK_STATE_SNAT};
+use weft_netlink::uapi::{
+    NF_ACCEPT, NF_DROP, NFT_RETURN, XT_CONNTRACK_STATE_DNAT, XT_CONNTRACK_STATE_SNAT,
+};
 use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ};
 
 use crate::firewall::spec::RuleSpec;
 
 pub(super) const IPTABLES_CHAIN: &str = "FORWARD";
+/// The chain that accepts a packet unless it is from or to one of Docker's bridges. It exists only on
+/// hosts that have such bridges.
+pub(super) const ACCEPT_CHAIN: &str = "WEFT-ACCEPT";
 
 /// The forwarded traffic that weft's rules accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +29,8 @@ pub enum Accepted {
 
 impl Accepted {
     /// Returns the rules in order. Each variant's list starts with that of the previous variant.
-    pub(super) fn rules(self) -> Vec<RuleSpec> {
+    /// With `via_chain`, the rules leave the verdict to [`ACCEPT_CHAIN`].
+    pub(super) fn rules(self, via_chain: bool) -> Vec<RuleSpec> {
         let mut matches = Vec::new();
         if self != Self::Nothing {
             // `-i weft+` and `-o weft+` cover the pods' veths, the bridge and the tunnel.
@@ -37,10 +45,38 @@ impl Accepted {
                 translated().xt_ctstate(XT_CONNTRACK_STATE_SNAT),
             ]);
         }
-        let accept = |rule: Rule| rule.counter().verdict(NF_ACCEPT, None).build();
-        matches
-            .into_iter()
-            .map(|it| RuleSpec { chain: IPTABLES_CHAIN, expressions: accept(it) })
-            .collect()
+        let accept = |rule: Rule| match via_chain {
+            true => rule.counter().jump(ACCEPT_CHAIN),
+            false => rule.counter().verdict(NF_ACCEPT, None),
+        };
+        let to_spec = |rule| RuleSpec { chain: IPTABLES_CHAIN, expressions: accept(rule).build() };
+        matches.into_iter().map(to_spec).collect()
     }
+}
+
+/// Returns the rules of [`ACCEPT_CHAIN`].
+pub(super) fn accept_chain_rules(bridges: &BTreeSet<String>) -> Vec<RuleSpec> {
+    let exemptions = bridges
+        .iter()
+        .map(|bridge| exact_name(bridge))
+        .flat_map(|name| [Rule::default().iif_prefix(&name), Rule::default().oif_prefix(&name)]);
+    let mut rules: Vec<_> =
+        exemptions.map(|rule| with_verdict(ACCEPT_CHAIN, rule, NFT_RETURN)).collect();
+    rules.push(with_verdict(ACCEPT_CHAIN, Rule::default(), NF_ACCEPT));
+    rules
+}
+
+/// Returns the [guards](super::docker) for the end of the FORWARD chain.
+pub(super) fn guard_rules(bridges: &BTreeSet<String>) -> Vec<RuleSpec> {
+    let to_bridges = bridges.iter().map(|bridge| Rule::default().oif_prefix(&exact_name(bridge)));
+    to_bridges.map(|rule| with_verdict(IPTABLES_CHAIN, rule, NF_DROP)).collect()
+}
+
+/// iptables compares an exact name up to and including its terminating NUL.
+fn exact_name(device: &str) -> String {
+    format!("{device}\0")
+}
+
+fn with_verdict(chain: &'static str, rule: Rule, verdict: i32) -> RuleSpec {
+    RuleSpec { chain, expressions: rule.counter().verdict(verdict, None).build() }
 }

@@ -4,7 +4,7 @@
 //! Docker's `ip filter FORWARD` with policy drop, and firewalld's chain that ends in a reject. In
 //! iptables' FORWARD chain, weft maintains its accept rules, like any program that uses iptables.
 //! Other chains are only reported. The accept rules cannot override network policy, which is
-//! enforced in weft's own table on the same hook.
+//! enforced in weft's own table on the same hook, and they leave out Docker's bridges.
 //!
 //! Chains on the input and output hooks are only recorded: a default-deny chain may explain why
 //! traffic from or to other nodes is lost.
@@ -16,11 +16,17 @@ use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{BRIDGE, NFT_TABLE};
 
-use super::accept_rules::{Accepted, IPTABLES_CHAIN};
+use super::accept_rules::{
+    ACCEPT_CHAIN, Accepted, IPTABLES_CHAIN, accept_chain_rules, guard_rules,
+};
+use super::docker::{self, Bridges, OutputRule, Target};
 use crate::desired::condition;
 use crate::firewall::spec::RuleSpec;
 use weft_netlink::codec::{Writer, attr, attrs, be32, be64, text};
-use weft_netlink::nft::batch::{Batch, encode_comment, ignore_enoent, nfgen_header, parse_comment};
+use weft_netlink::nft::batch::{
+    Batch, attrs_for_table, encode_comment, ignore_enoent, nfgen_header, parse_chain,
+    parse_comment, rule_fingerprint, write_chain,
+};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 
@@ -36,6 +42,16 @@ pub(crate) struct ForeignChains {
     pub default_deny: BTreeSet<String>,
 }
 
+impl ForeignChains {
+    /// Keeps only those of Docker's bridges that need weft's rules on this host.
+    pub(crate) fn on_host(mut self, host: &docker::Host) -> Self {
+        for chain in &mut self.forward {
+            chain.docker.restrict_to(host, chain.family == NFPROTO_IPV4);
+        }
+        self
+    }
+}
+
 /// A base chain of other software.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Chain {
@@ -47,6 +63,10 @@ pub struct Chain {
     rules: Vec<RuleSummary>,
     /// The ranges whose traffic a foreign rule allows, in this chain or in one that it jumps to.
     allowed: BTreeSet<IpNet>,
+    /// Docker's bridges, if this is iptables' FORWARD chain.
+    docker: Bridges,
+    /// The fingerprints of the rules in [`ACCEPT_CHAIN`], if the chain's table has it.
+    accept_chain: Option<Vec<String>>,
 }
 
 /// The relevant properties of a rule.
@@ -72,8 +92,14 @@ struct ChainEffect {
 /// A change to a foreign chain. Only weft's own rules are ever added or deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Inserts the accept rule with this index at the top of iptables' FORWARD chain of a family.
-    Insert(u8, usize),
+    /// Inserts a rule, given by its expressions, at the top of iptables' FORWARD chain of a family.
+    Insert(u8, Vec<u8>),
+    /// Appends a rule to a chain of the filter table.
+    Append(u8, &'static str, Vec<u8>),
+    /// Creates or empties weft's own chain in the filter table.
+    ResetAcceptChain(u8),
+    /// Deletes that chain.
+    DeleteAcceptChain(u8),
     /// Deletes one of weft's rules, by family and handle.
     Delete(u8, u64),
 }
@@ -84,8 +110,13 @@ pub(crate) fn observe(
     ranges: &[IpNet],
 ) -> Result<ForeignChains, NetlinkError> {
     let (mut found, mut base_chains) = (ForeignChains::default(), BTreeSet::new());
+    let mut accept_chain_families = BTreeSet::new();
     let all = |w: &mut Writer| nfgen_header(w, 0, 0);
     socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
+        let body = attrs_for_table(payload, IPTABLES_TABLE);
+        if body.and_then(parse_chain).is_some_and(|(name, _)| name == ACCEPT_CHAIN) {
+            accept_chain_families.extend(payload.first().copied());
+        }
         let Some((hook, chain)) = parse_base_chain(payload) else { return };
         base_chains.insert(chain.full_name());
         match hook {
@@ -101,8 +132,10 @@ pub(crate) fn observe(
         }
     })?;
     for chain in &mut found.forward {
-        let mut rules = Vec::new();
+        let (mut rules, mut output_rules) = (Vec::new(), Vec::new());
+        let is_iptables = chain.is_iptables_forward();
         chain.for_each_rule(socket, false, |body, rule| {
+            output_rules.extend(parse_output_rule(body).filter(|_| is_iptables));
             let handle = attr(body, 3).and_then(be64).unwrap_or_default();
             rules.push(RuleSummary {
                 handle,
@@ -111,14 +144,24 @@ pub(crate) fn observe(
             });
         })?;
         chain.rules = rules;
+        chain.docker = Bridges::find(&output_rules);
+        let has_accept_chain = is_iptables && accept_chain_families.contains(&chain.family);
+        chain.accept_chain = has_accept_chain.then(Vec::new);
         // Rules that allow pods matter only if the chain drops by default. kube-proxy's chain does
         // not, and its table may have thousands of other chains.
         if !chain.drops_by_default() {
             continue;
         }
         let mut effects = BTreeMap::<String, ChainEffect>::new();
+        let mut accept_chain = Vec::new();
         chain.for_each_rule(socket, true, |body, rule| {
-            let effect = effects.entry(attr(body, 2).map(text).unwrap_or_default()).or_default();
+            let name = attr(body, 2).map(text).unwrap_or_default();
+            if name == ACCEPT_CHAIN {
+                accept_chain.push(weft_fingerprint(body).unwrap_or_default());
+            } else if is_iptables && docker::lists_bridges(&name) {
+                output_rules.extend(parse_output_rule(body));
+            }
+            let effect = effects.entry(name).or_default();
             effect.record_jumps(rule);
             if weft_fingerprint(body).is_none() {
                 effect.allowed.extend(allowed_ranges(rule, ranges));
@@ -129,6 +172,9 @@ pub(crate) fn observe(
             *name == chain.chain || !base_chains.contains(&chain.sibling_name(name))
         });
         chain.allowed = reachable_allowed(&effects, &chain.chain);
+        // The policy makes guards unnecessary.
+        chain.docker = Bridges { unguarded: BTreeSet::new(), ..Bridges::find(&output_rules) };
+        chain.accept_chain = has_accept_chain.then_some(accept_chain);
     }
     Ok(found)
 }
@@ -172,7 +218,42 @@ fn reachable_allowed(effects: &BTreeMap<String, ChainEffect>, first: &str) -> BT
 
 /// Returns the fingerprint of a rule, if the rule is weft's.
 fn weft_fingerprint(body: &[u8]) -> Option<String> {
-    attr(body, 7).and_then(parse_comment).filter(|mark| mark.starts_with("weft:"))
+    // iptables-restore turns the comment of a saved rule into a match.
+    let restored = || {
+        let mut all = expressions(attr(body, NFTA_RULE_EXPRESSIONS)?);
+        let (_, comment) =
+            all.find(|(name, data)| name == "match" && is_xt_extension(data, "comment"))?;
+        attr(comment, 3).map(text)
+    };
+    let is_fingerprint = |mark: &String| {
+        mark.strip_prefix("weft:").is_some_and(|hash| u64::from_str_radix(hash, 16).is_ok())
+    };
+    attr(body, 7).and_then(parse_comment).or_else(restored).filter(is_fingerprint)
+}
+
+/// Parses a foreign rule that matches one output interface by its exact name.
+fn parse_output_rule(body: &[u8]) -> Option<OutputRule> {
+    let rule = attr(body, NFTA_RULE_EXPRESSIONS)?;
+    let (mut device, mut has_loaded_name, mut has_other_match, mut drops) =
+        (None, false, false, false);
+    for (name, data) in expressions(rule) {
+        let number = |kind| attr(data, kind).and_then(be32);
+        let compares_name = std::mem::take(&mut has_loaded_name);
+        match name.as_str() {
+            "meta" if number(2) == Some(NFT_META_OIFNAME) => has_loaded_name = true,
+            "cmp" if compares_name && number(2) == Some(NFT_CMP_EQ) => {
+                device = Some(cmp_value(data)).filter(|value| value.ends_with(&[0])).map(text);
+            }
+            "counter" => {}
+            "match" if is_xt_extension(data, "comment") => {}
+            "immediate" => drops = verdict(data) == Some(NF_DROP.cast_unsigned()),
+            _ => has_other_match = true,
+        }
+    }
+    let device = device.filter(|_| weft_fingerprint(body).is_none())?;
+    let other = if drops && !has_other_match { Target::DropAll } else { Target::Other };
+    let target = jump_target(rule).map_or(other, Target::Jump);
+    Some(OutputRule { chain: attr(body, NFTA_RULE_CHAIN).map(text)?, device, target })
 }
 
 impl Chain {
@@ -242,42 +323,86 @@ impl Chain {
             reachable.filter_map(|rule| rule.fingerprint.as_deref()).collect_tree();
         desired.iter().all(|rule| fingerprints.contains(rule.fingerprint().as_str()))
     }
-}
 
-/// Plans the edits that put weft's accept rules where they are needed, and remove them elsewhere.
-/// Once they are applied, a second call returns no edits.
-pub fn plan_edits(chains: &[Chain], ranges: &[IpNet], accepted: Accepted) -> Vec<Edit> {
-    let mut out = Vec::new();
-    let desired = accepted.rules();
-    for chain in chains.iter().filter(|chain| chain.is_iptables_forward()) {
-        let needed = !desired.is_empty() && chain.drops_pod_traffic(ranges);
-        let ours: Vec<&RuleSummary> =
-            chain.rules.iter().filter(|rule| rule.fingerprint.is_some()).collect();
-        if needed && ours.len() == desired.len() && chain.has_accepts(&desired) {
-            continue;
-        }
-        out.extend(ours.iter().map(|rule| Edit::Delete(chain.family, rule.handle)));
-        if needed {
-            // Each rule is inserted at the top, so the last one goes first.
-            out.extend((0..desired.len()).rev().map(|at| Edit::Insert(chain.family, at)));
-        }
+    /// Returns whether the chain ends with `desired`, so that every foreign rule takes precedence.
+    fn ends_with(&self, desired: &[RuleSpec]) -> bool {
+        let mut found = self.rules.iter().rev().map(|rule| rule.fingerprint.clone());
+        desired.iter().rev().all(|rule| found.next().flatten() == Some(rule.fingerprint()))
     }
-    out
+
+    /// Returns the edits for iptables' FORWARD chain.
+    fn plan_edits(&self, ranges: &[IpNet], accepted: Accepted) -> Vec<Edit> {
+        let (family, has_docker) = (self.family, !self.docker.all.is_empty());
+        let (mut accepts, mut guards) = (Vec::new(), Vec::new());
+        if self.drops_pod_traffic(ranges) {
+            accepts = accepted.rules(has_docker);
+        } else if accepted != Accepted::Nothing {
+            guards = guard_rules(&self.docker.unguarded);
+        }
+        let accept_chain =
+            (has_docker && !accepts.is_empty()).then(|| accept_chain_rules(&self.docker.all));
+        let fingerprints =
+            accept_chain.as_ref().map(|rules| rules.iter().map(RuleSpec::fingerprint).collect());
+        let append = |rule: RuleSpec| Edit::Append(family, rule.chain, rule.expressions);
+        let mut edits = Vec::new();
+        if let Some(rules) = accept_chain.filter(|_| fingerprints != self.accept_chain) {
+            edits.push(Edit::ResetAcceptChain(family));
+            edits.extend(rules.into_iter().map(append));
+        }
+        let ours: Vec<&RuleSummary> =
+            self.rules.iter().filter(|rule| rule.fingerprint.is_some()).collect();
+        let is_current = ours.len() == accepts.len() + guards.len()
+            && self.has_accepts(&accepts)
+            && self.ends_with(&guards);
+        if !is_current {
+            edits.extend(ours.iter().map(|rule| Edit::Delete(family, rule.handle)));
+            // Each rule is inserted at the top, so the last one goes first.
+            edits.extend(
+                accepts.into_iter().rev().map(|rule| Edit::Insert(family, rule.expressions)),
+            );
+            edits.extend(guards.into_iter().map(append));
+        }
+        if fingerprints.is_none() && self.accept_chain.is_some() {
+            edits.push(Edit::DeleteAcceptChain(family));
+        }
+        edits
+    }
 }
 
-/// Inserts and deletes weft's accept rules in iptables' FORWARD chain, in one transaction.
+/// Plans the edits that put weft's rules where they are needed, and remove them elsewhere. Once they
+/// are applied, a second call returns no edits.
+pub fn plan_edits(chains: &[Chain], ranges: &[IpNet], accepted: Accepted) -> Vec<Edit> {
+    let editable = chains.iter().filter(|chain| chain.is_iptables_forward());
+    editable.flat_map(|chain| chain.plan_edits(ranges, accepted)).collect()
+}
+
+/// Changes weft's rules in iptables' filter table, in one transaction.
 pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), NetlinkError> {
-    let desired = Accepted::PodsAndServices.rules();
+    let write_rule = |w: &mut Writer, chain: &str, expressions: &[u8]| {
+        w.attr_str(2, chain);
+        w.nest(4, |w| w.raw(expressions));
+        w.attr(7, &encode_comment(&rule_fingerprint(expressions)));
+    };
+    let write_accept_chain = |w: &mut Writer| write_chain(w, ACCEPT_CHAIN, None);
     let mut batch = Batch::new(socket, IPTABLES_TABLE);
     for edit in edits {
         match edit {
-            Edit::Insert(family, at) => {
-                let Some(rule) = desired.get(*at) else { continue };
+            Edit::Insert(family, expressions) => {
                 batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE, *family, |w| {
-                    w.attr_str(2, IPTABLES_CHAIN);
-                    w.nest(4, |w| w.raw(&rule.expressions));
-                    w.attr(7, &encode_comment(&rule.fingerprint()));
+                    write_rule(w, IPTABLES_CHAIN, expressions);
                 });
+            }
+            Edit::Append(family, chain, expressions) => {
+                batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, *family, |w| {
+                    write_rule(w, chain, expressions);
+                });
+            }
+            Edit::ResetAcceptChain(family) => {
+                batch.add_in_family(NFT_MSG_NEWCHAIN, NLM_F_CREATE, *family, write_accept_chain);
+                batch.add_in_family(NFT_MSG_DELRULE, 0, *family, |w| w.attr_str(2, ACCEPT_CHAIN));
+            }
+            Edit::DeleteAcceptChain(family) => {
+                batch.add_in_family(NFT_MSG_DELCHAIN, 0, *family, write_accept_chain);
             }
             Edit::Delete(family, handle) => {
                 batch.add_in_family(NFT_MSG_DELRULE, 0, *family, |w| {
@@ -292,14 +417,22 @@ pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), Ne
 
 /// Returns the chains that drop pod traffic.
 pub fn blockers<'a>(chains: &'a [Chain], ranges: &'a [IpNet]) -> impl Iterator<Item = &'a Chain> {
-    let desired = Accepted::Pods.rules();
-    chains
-        .iter()
-        .filter(move |chain| chain.drops_pod_traffic(ranges) && !chain.has_accepts(&desired))
+    let variants = [false, true].map(|via_chain| Accepted::Pods.rules(via_chain));
+    chains.iter().filter(move |chain| {
+        chain.drops_pod_traffic(ranges) && !variants.iter().any(|rules| chain.has_accepts(rules))
+    })
+}
+
+/// Returns a condition for each chain that lacks the guards for Docker's bridges.
+pub(crate) fn docker_conditions(chains: &[Chain]) -> impl Iterator<Item = Condition> {
+    let unguarded =
+        chains.iter().filter(|chain| !chain.ends_with(&guard_rules(&chain.docker.unguarded)));
+    unguarded.filter_map(|chain| chain.docker.unguarded_condition("iptables"))
 }
 
 /// Returns whether a notification concerns a chain on the forward hook, or a rule in iptables'
-/// FORWARD chain. `kind` is the message type without the subsystem.
+/// FORWARD chain, in weft's own chain there, or in Docker's list of bridges. `kind` is
+/// the message type without the subsystem.
 pub fn is_relevant_event(kind: u8, payload: &[u8]) -> bool {
     let body = payload.get(4..).unwrap_or_default();
     let is = |kind, name: &str| attr(body, kind).map(text).as_deref() == Some(name);
@@ -308,7 +441,13 @@ pub fn is_relevant_event(kind: u8, payload: &[u8]) -> bool {
         NFT_MSG_NEWCHAIN..=NFT_MSG_DELCHAIN => {
             is(3, IPTABLES_CHAIN) || hooked() == Some(NF_INET_FORWARD)
         }
-        NFT_MSG_NEWRULE..=NFT_MSG_DELRULE => is(1, IPTABLES_TABLE) && is(2, IPTABLES_CHAIN),
+        NFT_MSG_NEWRULE..=NFT_MSG_DELRULE => {
+            let chain = attr(body, 2).map(text).unwrap_or_default();
+            is(1, IPTABLES_TABLE)
+                && (chain == IPTABLES_CHAIN
+                    || chain == ACCEPT_CHAIN
+                    || docker::lists_bridges(&chain))
+        }
         _ => false,
     }
 }
@@ -326,7 +465,8 @@ pub fn parse_base_chain(payload: &[u8]) -> Option<(u32, Chain)> {
     }
     let policy_drop = attr(body, 5).and_then(be32) == Some(NF_DROP.cast_unsigned());
     let (rules, allowed) = (Vec::new(), BTreeSet::new());
-    Some((hook, Chain { family, table, chain, policy_drop, rules, allowed }))
+    let (docker, accept_chain) = (Bridges::default(), None);
+    Some((hook, Chain { family, table, chain, policy_drop, rules, allowed, docker, accept_chain }))
 }
 
 /// Iterates over the expressions of a rule, as pairs of name and data.
@@ -414,14 +554,14 @@ pub fn conditions<'a>(blockers: impl IntoIterator<Item = &'a Chain>) -> Vec<Cond
             condition(
                 Reason::ForwardDrop,
                 message,
-                &format!("`{}`", fix_commands(family, table, chain)),
+                &format!("`{}`", fix_commands(family, table, chain, &b.docker)),
             )
         })
         .collect()
 }
 
 /// Returns the shell commands that allow pod traffic in a chain.
-fn fix_commands(family: &str, table: &str, chain: &str) -> String {
+fn fix_commands(family: &str, table: &str, chain: &str, docker: &Bridges) -> String {
     match (family, table, chain) {
         // As in iptables, `+` is a wildcard for the rest of the name.
         ("inet", "firewalld", _) => format!(
@@ -429,10 +569,7 @@ fn fix_commands(family: &str, table: &str, chain: &str) -> String {
              firewall-cmd --reload"
         ),
         ("ip" | "ip6", "filter", "FORWARD") => {
-            let tool = if family == "ip" { "iptables" } else { "ip6tables" };
-            format!(
-                "{tool} -I FORWARD -i {BRIDGE}+ -j ACCEPT && {tool} -I FORWARD -o {BRIDGE}+ -j ACCEPT"
-            )
+            docker.accept_commands(if family == "ip" { "iptables" } else { "ip6tables" })
         }
         _ => format!(
             "nft insert rule {family} {table} {chain} iifname '\"{BRIDGE}*\"' accept && \

@@ -5,7 +5,7 @@
 //! binary does, in the network namespace of the calling thread.
 #![allow(unsafe_code, reason = "getsockopt with structures that no crate defines")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -16,10 +16,12 @@ use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::BRIDGE;
 
+use super::accept_rules::IPTABLES_CHAIN;
+use super::docker::{self, Bridges, OutputRule, Target};
 use crate::desired::condition;
 use weft_netlink::codec::{ip, text, u16_at, u32_at};
 use weft_netlink::uapi::{
-    IPT_SO_GET_ENTRIES, IPT_SO_GET_INFO, NF_ACCEPT, NF_DROP, NF_INET_FORWARD,
+    IPT_INV_VIA_OUT, IPT_SO_GET_ENTRIES, IPT_SO_GET_INFO, NF_ACCEPT, NF_DROP, NF_INET_FORWARD,
 };
 
 /// Size of `struct ipt_getinfo`: name, valid hooks, offsets per hook, entry count and table size.
@@ -35,25 +37,72 @@ const TARGET_HEADER_LEN: usize = 32;
 /// rules.
 const MAX_TABLE_BYTES: usize = 64 << 20;
 
-/// Returns a condition for each family whose FORWARD chain drops pod traffic.
-pub(crate) fn conditions(ranges: &[IpNet]) -> Vec<Condition> {
-    let is_blocked = |family: &Family| {
-        ranges.iter().any(|range| Family::of_net(range) == *family)
-            && read_table(*family, "filter")
-                .is_some_and(|(forward, all)| drops_pod_traffic(&all, forward, *family))
-    };
-    let to_condition = |family| {
+/// Returns a condition for each family whose FORWARD chain drops pod traffic, or lacks the guards for
+/// Docker's bridges.
+pub(crate) fn conditions(ranges: &[IpNet], host: &docker::Host) -> Vec<Condition> {
+    let has_pods = |family: &Family| ranges.iter().any(|range| Family::of_net(range) == *family);
+    let check = |family| {
+        let (forward, table) = read_table(family, "filter")?;
         let tool = binary_name(family);
-        let message = format!(
-            "{tool}'s FORWARD chain has policy DROP, and has no rule that accepts pod traffic; \
-             weft's own accept rules cannot override it"
-        );
-        let hint = format!(
-            "`{tool} -I FORWARD -i {BRIDGE}+ -j ACCEPT && {tool} -I FORWARD -o {BRIDGE}+ -j ACCEPT`"
-        );
-        condition(Reason::ForwardDrop, message, &hint)
+        let mut bridges = Bridges::find(&output_rules(&table, forward, family));
+        bridges.restrict_to(host, family == Family::V4);
+        if !has_policy_drop(&table, forward, family) {
+            return bridges.unguarded_condition(tool);
+        }
+        drops_pod_traffic(&table, forward, family).then(|| {
+            let message = format!(
+                "{tool}'s FORWARD chain has policy DROP, and has no rule that accepts pod traffic; \
+                 weft's own accept rules cannot override it"
+            );
+            condition(Reason::ForwardDrop, message, &format!("`{}`", bridges.accept_commands(tool)))
+        })
     };
-    Family::ALL.into_iter().filter(is_blocked).map(to_condition).collect()
+    Family::ALL.into_iter().filter(has_pods).filter_map(check).collect()
+}
+
+/// Returns the rules of FORWARD and of the user-defined chains that match one output interface by
+/// its exact name.
+fn output_rules(table: &[u8], (first, policy): ChainOffsets, family: Family) -> Vec<OutputRule> {
+    // The offset of `invflags`, and the length of an entry without its matches and its target.
+    let (inversions_at, bare_len) = match family {
+        Family::V4 => (83, 112),
+        Family::V6 => (132, 168),
+    };
+    let name_at = device_offsets(family)[1];
+    // A jump leads to the entry that follows a chain's header.
+    let (mut chains, mut at) = (BTreeMap::from([(first, IPTABLES_CHAIN.to_owned())]), 0);
+    let mut located = Vec::new();
+    for entry in entries(table, family) {
+        located.push((at, entry));
+        at += entry.len();
+        if is_chain_header(entry, family) {
+            chains.extend(header_name(entry, family).map(|name| (at, name)));
+        }
+    }
+    let parse = |(at, entry): (usize, &[u8])| {
+        let device = text(entry.get(name_at..name_at + 16)?);
+        let is_exact = *entry.get(name_at + IFACE_MASK_OFFSET + device.len())? != 0;
+        let is_inverted = entry.get(inversions_at)? & IPT_INV_VIA_OUT != 0;
+        let (start, chain) = chains.range(..=at).next_back()?;
+        if !is_exact || is_inverted || *start == first && at > policy {
+            return None;
+        }
+        let has_other_match = u16_at(entry, target_offset(family)) != Some(bare_len)
+            || entry[..name_at].iter().any(|byte| *byte != 0)
+            || u16_at(entry, name_at + IFACE_MASK_OFFSET + 16) != Some(0);
+        let verdict = verdict(entry, family);
+        let target = match verdict.and_then(|to| chains.get(&usize::try_from(to).ok()?)) {
+            Some(name) => Target::Jump(name.clone()),
+            None if verdict == Some(STANDARD_DROP) && !has_other_match => Target::DropAll,
+            None => Target::Other,
+        };
+        Some(OutputRule { chain: chain.clone(), device, target })
+    };
+    located.into_iter().filter_map(parse).collect()
+}
+
+fn has_policy_drop(table: &[u8], (_, policy): ChainOffsets, family: Family) -> bool {
+    table.get(policy..).and_then(|entry| verdict(entry, family)) == Some(STANDARD_DROP)
 }
 
 /// Returns the name of the iptables-legacy binary for a family.
@@ -213,7 +262,7 @@ pub fn drops_pod_traffic(table: &[u8], forward: ChainOffsets, family: Family) ->
         rest == Some(&0) && entry.get(name..).is_some_and(|n| n.starts_with(WEFT_PREFIX))
     };
     let matches_weft = |entry: &[u8]| offsets.iter().any(|name| is_ours(*name, entry));
-    table.get(forward.1..).and_then(|policy| verdict(policy, family)) == Some(STANDARD_DROP)
+    has_policy_drop(table, forward, family)
         && !reachable_entries(table, forward, family).into_iter().any(matches_weft)
 }
 
