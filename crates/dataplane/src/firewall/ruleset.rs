@@ -37,6 +37,7 @@ const CHAINS: &[ChainSpec] = &[
     ("forward", Some(("filter", 2, 0))),
     ("clamp", None),
     ("relayed", None),
+    ("reentering", None),
     // NAT chains only see the first packet of a connection and cost other packets nothing.
     ("marked", Some(("nat", 4, 100 - 1))),
     ("postrouting", Some(("nat", 4, 100 + NAT_PRIORITY_OFFSET))),
@@ -241,7 +242,11 @@ fn add_filter_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     // Packets from a tunnel must not re-enter it, unless they are on a detour. Otherwise they would
     // loop while two nodes disagree about the owner of a block.
     let looping = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).lacks_mark(RELAY_MARK);
-    add("forward", looping.verdict(NF_DROP, None));
+    add("forward", looping.jump("reentering"));
+    // A pod that is not masqueraded reaches this node's NodePorts with its own address. The reply of
+    // an endpoint on another node arrives through the tunnel, and must leave through it.
+    add("reentering", Rule::default().was_dnat().in_direction(true).verdict(NFT_RETURN, None));
+    add("reentering", Rule::default().verdict(NF_DROP, None));
     // This must precede the `goto` that leaves the chain for SYN and SYN-ACK packets.
     egress::drop_invalid(params.ranges, params.config, add);
     if params.config.fast_path {

@@ -302,3 +302,14 @@ fn masquerading_avoids_the_udp_ports_of_the_tunnels() -> Result {
     ensure!(lowest > Some(VXLAN_PORT), "{lowest:?}");
     Ok(())
 }
+
+/// The endpoint's reply reaches n2 through the tunnel, and must re-enter it.
+#[test]
+fn a_pod_without_masquerading_reaches_the_node_port_of_another_node() -> Result {
+    let lab = Lab::start(&[("MASQUERADE", "off")])?;
+    lab.serve("b")?;
+    for family in Family::ALL {
+        wait_servers(&lab.pod('a'), lab.node_port(2, family)?, "b")?;
+    }
+    Ok(())
+}
