@@ -51,6 +51,7 @@ pub(crate) fn dataplane_config(
         serves_services: weft_services::must_serve(config).unwrap_or(false),
         fast_path: config.fast_path,
         first_packet: config.first_packet,
+        observes_dns: config.flow_history && config.expect_npc && boot.kubernetes.is_some(),
         handover_queue: None,
         lightweight: true,
         masquerade: config.masquerade,

@@ -104,6 +104,8 @@ pub struct DataplaneConfig {
     pub fast_path: bool,
     /// Lets new connections bypass it too, if this node allows that.
     pub first_packet: bool,
+    /// Whether the flow history reads all pods' DNS responses, which keeps them on the slow path.
+    pub observes_dns: bool,
     /// How the rules for `first_packet` queue packets. The data plane detects this itself.
     pub handover_queue: Option<weft_netlink::nft::queue::QueueExpression>,
     /// Uses lightweight tunnels (`CONFIG_LWTUNNEL`) if the kernel supports them.
@@ -139,6 +141,7 @@ impl DataplaneConfig {
             serves_services: false,
             fast_path: false,
             first_packet: false,
+            observes_dns: false,
             handover_queue: None,
             lightweight: true,
             masquerade: true,

@@ -29,6 +29,8 @@ pub(super) struct FirstPacket {
     disabled_reason: Option<String>,
     /// Why they take it temporarily.
     backoff_reason: Option<&'static str>,
+    /// Whether all DNS queries take it.
+    excludes_dns: bool,
 }
 
 impl FirstPacket {
@@ -42,6 +44,7 @@ impl FirstPacket {
             queue: started.as_ref().ok().copied(),
             disabled_reason: started.err(),
             backoff_reason: None,
+            excludes_dns: config.observes_dns,
         }
     }
 
@@ -74,6 +77,9 @@ impl FirstPacket {
     pub(super) fn describe(&self) -> String {
         match self.disabled_reason.as_deref().or(self.backoff_reason) {
             Some(why) => format!("on for busy connections only ({why})"),
+            None if self.excludes_dns => {
+                "on from the first packet, except for DNS (FLOW_HISTORY is on)".to_owned()
+            }
             None if self.queue.is_some() => "on from the first packet".to_owned(),
             None => "on".to_owned(),
         }
