@@ -159,15 +159,18 @@ pub(crate) fn plan(
         out.pods.push(Pod { alias, port_mappings: pod.port_mappings.clone() });
     }
     out.pods.sort_by(|a, b| a.alias.key.cmp(&b.alias.key));
-    if !unknown.is_empty() {
+    if let Some(first) = unknown.first() {
         let listed: Vec<&str> =
             unknown.iter().map(String::as_str).take(MAX_LISTED_DEVICES).collect();
         let more = unknown.len().saturating_sub(listed.len());
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         out.obstacles.push(format!(
             "these interfaces belong to no known pod: {}{more}; the runtime's CNI cache has no \
-             entry for them: set CNI_CACHE_DIR to the directory that holds the runtime's \
-             `results`, or delete their pods",
+             entry for them. If pods use them, set CNI_CACHE_DIR to the directory that holds the \
+             runtime's `results`, or delete those pods. An interrupted pod start can also leave \
+             one behind: on the node, `ip link show {first}` names its network namespace after \
+             `link-netns`, and `ip -n NAMESPACE address` shows its IP address. Only if `kubectl \
+             get pod -A -o wide` lists no pod with that address, run `ip link delete {first}`",
             listed.join(", ")
         ));
     }

@@ -123,6 +123,24 @@ fn two_nodes_with_one_subnet_are_not_taken_over() -> Result {
 }
 
 #[test]
+fn the_hint_for_a_leftover_veth_identifies_and_removes_it() -> Result {
+    let (cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
+    let node = cluster.node(1);
+    let netns = node.sandbox()?.netns;
+    node.netns()
+        .ip(&format!("link add vethleft master cni0 type veth peer name eth0 netns {netns}\n"))?;
+    let output = obstacles(node)?;
+    let run_quoted = |start: &str| {
+        let command = output.split('`').find(|quoted| quoted.starts_with(start));
+        node.exec(&command.with_context(|| output.clone())?.split(' ').collect::<Vec<_>>())
+    };
+    ensure!(run_quoted("ip link show")?.contains(&format!("link-netns {netns}")));
+    run_quoted("ip link delete")?;
+    assert_eq!(obstacles(node)?, "");
+    Ok(())
+}
+
+#[test]
 fn the_caches_of_cri_dockerd_and_multus_are_read() -> Result {
     let (cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
     let node = cluster.node(1);
