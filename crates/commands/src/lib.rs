@@ -5,8 +5,10 @@
 #[allow(missing_docs, reason = "clap would show the comments as help")]
 mod commands;
 pub mod help;
+pub mod names;
 #[allow(missing_docs, reason = "clap would show the comments as help")]
 mod options;
+pub mod short_name;
 pub mod terminal;
 mod ticker;
 

@@ -6,6 +6,9 @@ use clap::{Args, ValueEnum, value_parser};
 
 /// The largest value of `flows --limit`.
 pub const MAX_FLOWS: usize = 2000;
+/// Maximum number of nodes for `flows --all`. Each queried node needs a mesh connection and dumps
+/// its whole conntrack table.
+pub const MAX_FLOW_NODES: usize = 64;
 /// The largest value of `trace --watch`.
 pub const MAX_WATCH_SECONDS: u8 = 30;
 const MAX_NAMESPACE_LEN: usize = 63;
@@ -55,8 +58,8 @@ pub struct OutputArg {
 
 #[derive(Debug, Args)]
 pub struct FlowsArgs {
-    /// Show only the flows of matching pods or Services: a prefix of NAME or NAMESPACE/NAME, or an IP
-    /// address
+    /// Show only the flows of matching pods or Services: a prefix of [NAMESPACE/]NAME,
+    /// [NAMESPACE/]KIND/NAME such as deploy/web or svc/db, or an IP address
     pub pod: Option<String>,
     /// Show the flows of all nodes (in clusters of up to 64 nodes)
     #[arg(short, long)]
@@ -98,7 +101,7 @@ impl FlowsArgs {
 
 #[derive(Debug, Args)]
 pub struct ServicesArgs {
-    /// Show only matching Services: a prefix of NAME or NAMESPACE/NAME, or an IP address
+    /// Show only matching Services: a prefix of [NAMESPACE/]NAME, [NAMESPACE/]svc/NAME, or an IP address
     pub service: Option<String>,
     #[command(flatten)]
     pub output: OutputArg,
@@ -130,7 +133,8 @@ pub struct ApiVipArgs {
 pub struct TestArgs {
     /// Test only between these nodes; by default, all nodes (at most 256)
     pub nodes: Vec<String>,
-    /// Also connect from every node to this TCP server; HOST may be a Service as NAMESPACE/NAME
+    /// Also connect from every node to this TCP server; HOST may be a Service, pod or workload as
+    /// NAMESPACE/NAME or [NAMESPACE/]KIND/NAME
     #[arg(long, value_name = "HOST:PORT")]
     pub to: Vec<String>,
     /// Also query this DNS server from every node
@@ -147,7 +151,7 @@ pub struct TestArgs {
 pub struct TraceArgs {
     /// Source: [NAMESPACE/]POD, [NAMESPACE/]KIND/NAME such as deploy/web, or a pod's or node's IP address
     pub from: String,
-    /// Destination: a pod, a workload, a Service as [NAMESPACE/]svc/NAME, or any IP address
+    /// Destination: a pod, a workload, a Service as [NAMESPACE/]svc/NAME, a DNS name, or any IP address
     pub to: String,
     /// Destination port as PORT or PORT/PROTOCOL: 80, 53/udp
     #[arg(value_parser = parse_port)]
@@ -164,11 +168,30 @@ pub struct TraceArgs {
 }
 
 #[derive(Debug, Args)]
+pub struct ExplainArgs {
+    /// Source: [NAMESPACE/]POD, [NAMESPACE/]KIND/NAME such as deploy/web, or an IP address
+    pub from: String,
+    /// Destination: a pod, a workload, a Service as [NAMESPACE/]svc/NAME, a DNS name, or any IP address
+    pub to: String,
+    /// Destination port as PORT or PORT/PROTOCOL, by number or container port name: 80, 53/udp,
+    /// http
+    pub port: String,
+    /// Namespace of the names that are given without one
+    #[arg(short, long, value_parser = parse_namespace)]
+    pub namespace: Option<String>,
+    #[command(flatten)]
+    pub output: OutputArg,
+}
+
+#[derive(Debug, Args)]
 pub struct CaptureArgs {
-    /// Pod to capture: NAMESPACE/NAME, NAME or its IP address
+    /// Pod to capture: [NAMESPACE/]POD, [NAMESPACE/]KIND/NAME such as deploy/web, or its IP address
     pub pod: String,
-    /// Capture only the traffic to and from this pod or IP address
+    /// Capture only the traffic to and from this pod, workload, Service, DNS name or IP address
     pub peer: Option<String>,
+    /// Namespace of the names that are given without one
+    #[arg(short, long, value_parser = parse_namespace)]
+    pub namespace: Option<String>,
     /// Also capture at the peer, into the same file
     #[arg(long, requires = "peer")]
     pub both: bool,

@@ -1,11 +1,19 @@
-//! Finds the node that hosts a pod or has an address.
+//! Finds pods, workloads and Services by name or address.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use weft_host::text::matches_name_prefix;
+use weft_kube::service_search::{FoundServices, ServiceSearch};
+use weft_kube::workload_pods::{WorkloadPod, WorkloadQuery};
 use weft_proto::api::LeaseInfo;
 
 use crate::Diagnostics;
+use crate::flows::pods::local_pods;
+
+/// Keeps `agent flows` usable while the API server does not respond.
+const SERVICE_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A pod on a node, or the node itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +48,37 @@ pub(crate) fn locate(diagnostics: &Diagnostics, name: &str) -> Vec<LocateResult>
         }
     }
     found
+}
+
+/// Returns the first pod on this node whose name in flows has this prefix.
+pub(crate) fn locate_prefix(diagnostics: &Diagnostics, prefix: &str) -> Vec<LocateResult> {
+    let mut pods = local_pods(&diagnostics.ipam).into_iter();
+    let found = pods.find(|(_, pod)| matches_name_prefix(&pod.name, prefix));
+    Vec::from_iter(
+        found.map(|(address, pod)| LocateResult { pod: Some(pod.name), addresses: vec![address] }),
+    )
+}
+
+pub(crate) async fn workload_pods(
+    diagnostics: &Diagnostics,
+    query: &WorkloadQuery,
+) -> Result<Vec<WorkloadPod>, String> {
+    diagnostics.kube.as_ref().ok_or("workload names need Kubernetes")?.workload_pods(query).await
+}
+
+pub(crate) async fn search_services(
+    diagnostics: &Diagnostics,
+    search: &ServiceSearch,
+) -> Result<FoundServices, String> {
+    let ledger = diagnostics.consensus.ledger();
+    let is_pod_address = matches!(search, ServiceSearch::Address(address)
+        if ledger.ranges().iter().any(|range| range.contains(address)));
+    let Some(kube) = diagnostics.kube.as_ref().filter(|_| !is_pod_address) else {
+        return Ok(FoundServices::default());
+    };
+    let found = tokio::time::timeout(SERVICE_SEARCH_TIMEOUT, kube.search_services(search)).await;
+    let found = found.map_err(|_| "the API server did not list the Services in time")?;
+    found.map_err(|why| format!("cannot list Services or their endpoints: {why}"))
 }
 
 /// Returns the cluster IPs of the Service `namespace/name`, or none if it does not exist.

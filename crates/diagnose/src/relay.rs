@@ -11,10 +11,10 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use weft_api::messages::{NodeReply, RelayRequest, StepError};
 use weft_cluster::leases::BackendError;
+use weft_commands::short_name;
 use weft_host::collections::CollectTree;
 use weft_mesh::net::{CallError, Service};
 use weft_overlay::query::{QueryError, other_nodes, query_all, read_json, require_key};
-use weft_overlay::short_name;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{DiagnoseQuery, DiagnoseReply, Failure};
@@ -101,9 +101,16 @@ async fn execute(
         Request::Report { names } => json(&report::gather(diagnostics, names).await?),
         Request::Locate(name) => json(&locate::locate(diagnostics, &name)),
         Request::LocateService(name) => json(&locate::cluster_ips(diagnostics, &name).await?),
+        Request::LocatePrefix(prefix) => json(&locate::locate_prefix(diagnostics, &prefix)),
         Request::LocateWorkload(query) => {
-            let kube = diagnostics.kube.as_ref().ok_or("workload names need Kubernetes")?;
-            json(&kube.workload_pods(&query).await?)
+            let pods = locate::workload_pods(diagnostics, &query).await?.into_iter();
+            json(&Vec::from_iter(pods.filter(|pod| pod.is_running).map(|pod| pod.name)))
+        }
+        Request::FindWorkloadPods(query) => {
+            json(&locate::workload_pods(diagnostics, &query).await?)
+        }
+        Request::SearchServices(search) => {
+            json(&locate::search_services(diagnostics, &search).await?)
         }
         Request::Resolve(query) => json(&resolve(diagnostics, query).await),
         Request::HostPort(query) => json(&destination::host_port(diagnostics, &query)),

@@ -22,10 +22,17 @@ pub enum Request {
     },
     /// Looks up a pod name or an address. The response is a list of [`crate::LocateResult`].
     Locate(String),
+    /// Looks for a pod whose name has this prefix. The response is a list of at most one
+    /// [`crate::LocateResult`].
+    LocatePrefix(String),
     /// Looks up the Service `namespace/name`. The response is the list of its cluster IPs.
     LocateService(String),
     /// Looks up a workload. The response lists the `namespace/name` of its running pods.
     LocateWorkload(weft_kube::workload_pods::WorkloadQuery),
+    /// The response is a list of [`weft_kube::workload_pods::WorkloadPod`].
+    FindWorkloadPods(weft_kube::workload_pods::WorkloadQuery),
+    /// The response is a [`weft_kube::service_search::FoundServices`].
+    SearchServices(weft_kube::service_search::ServiceSearch),
     /// The response is a [`destination::Destination`].
     Resolve(destination::Query),
     /// The response is the address and port of the pod that has this host port, if any.

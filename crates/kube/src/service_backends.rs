@@ -59,11 +59,11 @@ pub struct ServiceMatch {
     pub backends: Vec<Backend>,
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn ip(text: &Value) -> Option<IpAddr> {
+pub(crate) fn ip(text: &Value) -> Option<IpAddr> {
     text.as_str()?.parse().ok()
 }
 
@@ -148,19 +148,25 @@ impl Kube {
             let too_many = || KubeError::Unavailable("there are too many services".to_owned());
             return if complete { Ok(None) } else { Err(too_many()) };
         };
-        let (namespace, name) = (&service.metadata.namespace, &service.metadata.name);
         let mut backends = Vec::new();
         if let Some(port) = port {
-            let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
-            let selector = format!("kubernetes.io/service-name={name}");
-            let params = ListParams::default().labels(&selector);
-            let slices = self.list_page::<Value>(LIST_SLICES, &path, &params).await?.items;
+            let slices = self.list_endpoint_slices(&service).await?;
             let is_local =
                 frontend == Frontend::ClusterIp && service.spec["internalTrafficPolicy"] == "Local";
             let only_node = query.client_node.filter(|_| is_local);
             backends = select_backends(&slices, &port, query.to.is_ipv4(), only_node);
         }
-        Ok(Some(ServiceMatch { name: format!("{namespace}/{name}"), frontend, backends }))
+        Ok(Some(ServiceMatch { name: service.qualified_name(), frontend, backends }))
+    }
+
+    pub(crate) async fn list_endpoint_slices(
+        &self,
+        service: &Service,
+    ) -> Result<Vec<Value>, KubeError> {
+        let (namespace, name) = (&service.metadata.namespace, &service.metadata.name);
+        let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
+        let params = ListParams::default().labels(&format!("kubernetes.io/service-name={name}"));
+        Ok(self.list_page::<Value>(LIST_SLICES, &path, &params).await?.items)
     }
 }
 

@@ -40,6 +40,26 @@ pub(crate) struct Service {
     pub(crate) status: serde_json::Value,
 }
 
+impl Service {
+    pub(crate) fn qualified_name(&self) -> String {
+        format!("{}/{}", self.metadata.namespace, self.metadata.name)
+    }
+
+    pub(crate) fn cluster_ips(&self) -> Vec<IpAddr> {
+        let primary = std::slice::from_ref(&self.spec["clusterIP"]);
+        let all = self.spec["clusterIPs"].as_array().map_or(primary, Vec::as_slice);
+        all.iter().filter_map(|text| text.as_str()?.parse().ok()).collect()
+    }
+
+    /// Returns the cluster IPs, external IPs and load balancer IPs.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let external = self.spec["externalIPs"].as_array().into_iter().flatten();
+        let balancers = self.status["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+        let others = external.chain(balancers.map(|ingress| &ingress["ip"]));
+        others.filter_map(|text| text.as_str()?.parse().ok()).chain(self.cluster_ips())
+    }
+}
+
 /// The `namespace/name` of each Service, indexed by address and by NodePort.
 #[derive(Debug, Default)]
 pub struct ServiceNames {
@@ -58,15 +78,12 @@ impl ServiceNames {
         self.by_node_port.get(&port).map(String::as_str)
     }
 
-    fn add(&mut self, Service { metadata, spec, status }: &Service) {
-        let name = format!("{}/{}", metadata.namespace, metadata.name);
-        let listed = ["clusterIPs", "externalIPs"].into_iter().filter_map(|of| spec[of].as_array());
-        let balancers = status["loadBalancer"]["ingress"].as_array().into_iter().flatten();
-        let all = listed.flatten().chain([&spec["clusterIP"]]).chain(balancers.map(|it| &it["ip"]));
-        for address in all.filter_map(|text| text.as_str()?.parse().ok()) {
+    fn add(&mut self, service: &Service) {
+        let name = service.qualified_name();
+        for address in service.addresses() {
             self.by_address.insert(address, name.clone());
         }
-        let ports = spec["ports"].as_array().into_iter().flatten();
+        let ports = service.spec["ports"].as_array().into_iter().flatten();
         for port in ports.filter_map(|port| port["nodePort"].as_u64()?.try_into().ok()) {
             self.by_node_port.insert(port, name.clone());
         }
@@ -87,12 +104,7 @@ impl Kube {
         let params = ListParams::default()
             .fields(&format!("metadata.namespace={namespace},metadata.name={name}"));
         let found = self.list_page::<Service>(LIST, PATH, &params).await?.items.pop();
-        let spec = found.unwrap_or_default().spec;
-        let all = spec["clusterIPs"]
-            .as_array()
-            .cloned()
-            .unwrap_or_else(|| vec![spec["clusterIP"].clone()]);
-        Ok(all.iter().filter_map(|text| text.as_str()?.parse().ok()).collect())
+        Ok(found.unwrap_or_default().cluster_ips())
     }
 
     /// Calls `visit` for each service. Returns false if there are more than 10,000.

@@ -18,10 +18,21 @@ const MIN_SCHEDULE_DIGITS: usize = 8;
 pub struct WorkloadQuery {
     /// The workload's namespace, or `None` to search all.
     pub namespace: Option<String>,
-    /// The workload's kind, such as `StatefulSet`.
+    /// The workload's kind, such as `StatefulSet`, or an empty string for any kind.
     pub kind: String,
     /// The workload's name.
     pub name: String,
+}
+
+/// A pod that has not terminated.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct WorkloadPod {
+    /// `namespace/name`.
+    pub name: String,
+    /// The kind of its workload.
+    pub kind: String,
+    /// False while the pod is starting or being deleted.
+    pub is_running: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -49,29 +60,31 @@ struct Status {
 }
 
 impl WorkloadQuery {
-    fn owns(&self, pod: &Metadata) -> bool {
-        pod.owner_references.iter().any(|owner| {
-            let name = owner["name"].as_str().unwrap_or_default();
+    /// Returns the workload's kind if the pod belongs to it.
+    fn owner_kind<'a>(&self, pod: &'a Metadata) -> Option<&'a str> {
+        pod.owner_references.iter().find_map(|owner| {
+            let (kind, name) = (owner["kind"].as_str()?, owner["name"].as_str()?);
             let (parent, suffix) = name.rsplit_once('-').unwrap_or_default();
-            match (self.kind.as_str(), owner["kind"].as_str().unwrap_or_default()) {
-                ("Deployment", "ReplicaSet") => {
-                    parent == self.name && pod.labels["pod-template-hash"] == suffix
+            let is_schedule = suffix.len() >= MIN_SCHEDULE_DIGITS && suffix.parse::<u64>().is_ok();
+            let indirect = match kind {
+                "ReplicaSet" if pod.labels["pod-template-hash"] == suffix => {
+                    Some(("Deployment", parent))
                 }
-                ("CronJob", "Job") => {
-                    parent == self.name
-                        && suffix.len() >= MIN_SCHEDULE_DIGITS
-                        && suffix.parse::<u64>().is_ok()
-                }
-                (wanted, kind) => wanted == kind && name == self.name,
-            }
+                "Job" if is_schedule => Some(("CronJob", parent)),
+                _ => None,
+            };
+            let mut owners = [(kind, name)].into_iter().chain(indirect);
+            let is_wanted = |(kind, name): &(&str, &str)| {
+                *name == self.name && (self.kind.is_empty() || *kind == self.kind)
+            };
+            owners.find(is_wanted).map(|(kind, _)| kind)
         })
     }
 }
 
 impl Kube {
-    /// Returns the `namespace/name` of each running pod of a workload, with the ready pods first.
-    /// The error is a message for the operator.
-    pub async fn workload_pods(&self, query: &WorkloadQuery) -> Result<Vec<String>, String> {
+    /// Returns the pods of a workload, with the ready pods first. The error is a message for the operator.
+    pub async fn workload_pods(&self, query: &WorkloadQuery) -> Result<Vec<WorkloadPod>, String> {
         let is_name =
             |it: &str| !it.is_empty() && it.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
         let path = match &query.namespace {
@@ -85,9 +98,8 @@ impl Kube {
             let page = self.list_page::<Pod>(LIST, &path, &params).await;
             let page = page.map_err(|why| format!("cannot list pods: {why}"))?;
             for Pod { metadata, status } in page.items {
-                if status.phase == "Running"
-                    && metadata.deletion_timestamp.is_null()
-                    && query.owns(&metadata)
+                if !["Succeeded", "Failed"].contains(&status.phase.as_str())
+                    && let Some(kind) = query.owner_kind(&metadata)
                 {
                     let is_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
                     let pods = if status.conditions.iter().any(is_ready) {
@@ -95,7 +107,12 @@ impl Kube {
                     } else {
                         &mut unready
                     };
-                    pods.push(format!("{}/{}", metadata.namespace, metadata.name));
+                    pods.push(WorkloadPod {
+                        name: format!("{}/{}", metadata.namespace, metadata.name),
+                        kind: kind.to_owned(),
+                        is_running: status.phase == "Running"
+                            && metadata.deletion_timestamp.is_null(),
+                    });
                 }
             }
             if page.metadata.more.is_empty() {

@@ -29,7 +29,6 @@ pub mod probe;
 pub mod publish_record;
 pub mod query;
 pub mod routes;
-pub mod short_name;
 mod tunnel_checks;
 pub mod underlay;
 pub mod uplink;

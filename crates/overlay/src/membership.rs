@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use weft_cluster::consensus::{ConsensusHandle, RecoverError};
 use weft_cluster::leases::{BackendError, LedgerClient};
 use weft_cluster::ledger_client::propose_for_operator;
+use weft_commands::short_name;
 use weft_config::Config;
 use weft_health::{PEER_GRACE_PERIOD, why_recovery_is_unsafe};
 use weft_ipam::host_bits;
@@ -38,7 +39,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Finds a member by name, id, or unique id prefix.
+    /// Finds a member by name, id, unique id prefix, or unique name without its domain.
     fn find_member(&self, name: &str) -> Result<NodeId, BackendError> {
         let ledger = self.consensus.ledger();
         if let Some(node) = ledger.node_by_name(name) {
@@ -55,7 +56,13 @@ impl Membership {
                 "`{name}` is a prefix of several node ids; give more digits"
             ))),
             (None, _) => {
-                let known: Vec<&str> = ledger.members().map(|(_, m)| m.name.as_str()).collect();
+                let names = || ledger.members().map(|(_, member)| &member.name);
+                if names().any(|full| short_name::abbreviates(name, full)) {
+                    let full = short_name::expand(name, names());
+                    let node = ledger.node_by_name(full.map_err(BackendError::BadRequest)?);
+                    return node.ok_or_else(|| BackendError::NotFound(format!("no node `{name}`")));
+                }
+                let known: Vec<&str> = names().map(String::as_str).collect();
                 Err(BackendError::NotFound(format!(
                     "no node `{name}` in this cluster; it has: {}",
                     known.join(", ")

@@ -12,7 +12,7 @@ pub(crate) fn matches_end(filter: &str, address: Option<IpAddr>, pod: Option<&st
 }
 
 /// Returns true if one end or the Service of a named flow matches `filter`.
-pub(crate) fn matches_flow(filter: &str, flow: &Flow) -> bool {
+pub fn matches_flow(filter: &str, flow: &Flow) -> bool {
     [&flow.from, &flow.to].into_iter().chain(&flow.service).any(
         |FlowEndpoint { address, name, .. }| {
             matches_end(filter, *address, name.as_deref().filter(|name| !name.starts_with("node ")))

@@ -15,3 +15,6 @@ pub(crate) mod local;
 pub(crate) mod merge;
 pub(crate) mod pods;
 mod table;
+
+pub use filter::matches_flow;
+pub use merge::add_missing_flows;

@@ -1,12 +1,12 @@
 //! Gathers the flows of several nodes, and adds the names of their pods and services.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use weft_api::messages::{Scope, Selection};
 use weft_cluster::leases::BackendError;
+use weft_commands::MAX_FLOW_NODES;
 use weft_overlay::query::other_nodes;
 use weft_proto::api::flows::{Flow, Flows};
 use weft_proto::id::NodeId;
@@ -15,11 +15,8 @@ use super::queries::{ViewRequest, find_node, query_view};
 use super::{WebUi, names};
 use crate::flows::filter::matches_flow;
 use crate::flows::local;
-use crate::flows::merge::{flow_key, merge};
+use crate::flows::merge::{add_missing_flows, attach_services, attempted_services, merge};
 
-/// Maximum number of nodes per request. Each queried node needs a mesh connection and dumps its
-/// whole conntrack table.
-const MAX_QUERIED_NODES: usize = 64;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum number of unfiltered flows that are first requested from each node when the list has a
 /// filter. They include all flows that the node has denied.
@@ -41,27 +38,33 @@ pub(crate) async fn gather(
         Scope::Node(name) => nodes = vec![find_node(ui, name)?],
         Scope::Cluster => nodes.extend(other_nodes(&ui.consensus.ledger(), &ui.mesh)),
     }
-    if nodes.len() > MAX_QUERIED_NODES {
+    if nodes.len() > MAX_FLOW_NODES {
         let why = format!(
-            "flows of all nodes can be listed only for up to {MAX_QUERIED_NODES} nodes: choose \
+            "flows of all nodes can be listed only for up to {MAX_FLOW_NODES} nodes: choose \
              one node"
         );
         return Err(BackendError::BadRequest(why));
     }
     let responses = nodes.iter().map(|(node, _)| query_node(ui, *node, scope, selection));
     let mut all = Flows::default();
-    for ((_, name), response) in nodes.iter().zip(join_all(responses).await) {
+    let mut responsive = Vec::new();
+    for ((node, name), response) in nodes.iter().zip(join_all(responses).await) {
         match response {
             Ok(Flows { flows, truncated, notes }) => {
                 all.flows.extend(flows.into_iter().map(|flow| Flow { node: name.clone(), ..flow }));
                 all.notes.extend(notes.iter().map(|note| format!("{name}: {note}")));
                 all.truncated |= truncated;
+                responsive.push(*node);
             }
             Err(why) if *scope == Scope::Cluster => all.notes.push(format!("{name}: {why}")),
             Err(why) => return Err(BackendError::NotReady(format!("{name}: {why}"))),
         }
     }
     all.flows = merge(all.flows);
+    if selection.refused && !all.flows.is_empty() {
+        let tracked = query_tracked_flows(ui, &responsive, selection.port).await;
+        attach_services(&mut all.flows, &attempted_services(&tracked));
+    }
     if let Some(filter) = &selection.pod {
         names::resolve_end_names(ui, &mut all).await;
         names::resolve_service_names(ui, &mut all).await;
@@ -73,6 +76,14 @@ pub(crate) async fn gather(
         names::resolve_service_names(ui, &mut all).await;
     }
     Ok(all)
+}
+
+/// Returns the first flows of each node, which include its unanswered connections.
+async fn query_tracked_flows(ui: &WebUi, nodes: &[NodeId], port: Option<u16>) -> Vec<Flow> {
+    let selection = Selection { port, limit: MIN_UNFILTERED_FLOWS, ..Selection::default() };
+    let request = ViewRequest::Flows(selection);
+    let queries = nodes.iter().map(|node| query_view::<Flows>(ui, *node, &request, QUERY_TIMEOUT));
+    join_all(queries).await.into_iter().flatten().flat_map(|response| response.flows).collect()
 }
 
 /// Queries a node for the flows that match `selection`. The result may contain other flows too, so
@@ -94,12 +105,7 @@ async fn query_node(
     }
     // The node's own filter also finds flows beyond the limit.
     let mut found = query(selection.clone()).await?;
-    let key = |flow: &Flow| {
-        let service = flow.service.as_ref().map(|end| (end.address, end.port));
-        (flow_key(flow), service, flow.refused.as_ref().map(|denial| denial.direction.clone()))
-    };
-    let listed: BTreeSet<_> = found.flows.iter().map(key).collect();
-    found.flows.extend(unfiltered.flows.into_iter().filter(|flow| !listed.contains(&key(flow))));
+    add_missing_flows(&mut found.flows, unfiltered.flows);
     if *scope != Scope::Cluster && filter.parse::<IpAddr>().is_err() {
         found.notes.push(format!(
             "Services and pods of other nodes were only searched in the first {limit} flows: \

@@ -6,6 +6,7 @@ use weft_tests::browser::Browser;
 use weft_tests::{Cluster, Result};
 
 use super::UiProcess;
+use crate::diagnose::wait_for_output;
 
 /// Returns true if the first element that matches `selector` is wider than its box.
 fn overflows(page: &mut Browser, selector: &str) -> Result<bool> {
@@ -41,7 +42,8 @@ fn the_domain_is_left_out_and_the_matrix_fits() -> Result {
     test.args(["test", "k8s-worker-01", "k8s-worker-02.fra1"]);
     let output = node.netns().run(|| test.output())??;
     ensure!(String::from_utf8_lossy(&output.stdout).contains("2 agents answered"), "{output:?}");
-    Ok(())
+    wait_for_output(node, "rmpeer k8s-worker-02 --force --dry-run", 0, &["would be removed"])?;
+    wait_for_output(node, "rmpeer k8s-worker-0 --force --dry-run", 1, &["no node `k8s-worker-0`"])
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub struct Node {
 /// One line of the test's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
-    /// `nodes`, `small`, `large`, `pods`, `services`, `dns` or `outside`.
+    /// `nodes`, `small`, `large`, `pods`, `services`, `dns`, `outside` or `inbound`.
     pub check: &'static str,
     /// Whether the check passed.
     pub result: CheckResult,

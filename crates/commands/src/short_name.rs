@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use weft_host::text::join_first;
-
 const MAX_LISTED_NODES: usize = 8;
 
 /// Returns the node with this name, or else the only one whose name is this plus a domain.
@@ -15,19 +13,26 @@ pub fn expand<'a>(
     if let Some(exact) = nodes.iter().find(|node| node.as_str() == name) {
         return Ok(exact);
     }
-    let prefix = format!("{name}.");
     let matches: Vec<&String> =
-        nodes.iter().copied().filter(|it| it.starts_with(&prefix)).collect();
+        nodes.iter().copied().filter(|node| abbreviates(name, node)).collect();
     match matches[..] {
         [only] => Ok(only),
-        [] => Err(format!(
-            "there is no node `{name}`, only {}",
-            join_first(nodes.iter(), MAX_LISTED_NODES)
-        )),
-        _ => Err(format!(
-            "`{name}` may be {}: give the full name",
-            join_first(matches.iter(), MAX_LISTED_NODES)
-        )),
+        [] => Err(format!("there is no node `{name}`, only {}", list_nodes(nodes))),
+        _ => Err(format!("`{name}` may be {}: give the full name", list_nodes(matches))),
+    }
+}
+
+/// Returns true if `full` is `short` plus a domain.
+pub fn abbreviates(short: &str, full: &str) -> bool {
+    full.strip_prefix(short).is_some_and(|domain| domain.starts_with('.'))
+}
+
+fn list_nodes<'a>(nodes: impl IntoIterator<Item = &'a String>) -> String {
+    let mut nodes = nodes.into_iter().map(String::as_str);
+    let listed = nodes.by_ref().take(MAX_LISTED_NODES).collect::<Vec<_>>().join(", ");
+    match nodes.count() {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
 }
 

@@ -1,0 +1,98 @@
+//! Finds Services by name or address, with everything that identifies their traffic.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use weft_host::text::matches_name_prefix;
+
+use super::service_backends::{ip, items};
+use super::service_names::Service;
+use super::{Kube, KubeError};
+
+/// Maximum number of Services in a result. Each one costs a request for its EndpointSlices.
+const MAX_FOUND_SERVICES: usize = 16;
+
+/// Selects Services.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServiceSearch {
+    /// `NAME` in any namespace, or `NAMESPACE/NAME`.
+    Name(String),
+    /// A prefix of `NAME` or of `NAMESPACE/NAME`.
+    Prefix(String),
+    /// A cluster IP, external IP or load balancer IP.
+    Address(IpAddr),
+}
+
+/// The result of a [`ServiceSearch`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct FoundServices {
+    /// The Services that match.
+    pub services: Vec<FoundService>,
+    /// True if more Services may match.
+    pub truncated: bool,
+}
+
+/// A Service and its endpoints.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct FoundService {
+    /// `namespace/name`.
+    pub name: String,
+    /// Empty for a headless Service.
+    pub cluster_ips: Vec<IpAddr>,
+    /// The addresses of all endpoints, including those that are not ready.
+    pub endpoints: BTreeSet<IpAddr>,
+    /// The endpoints' ports, each with its protocol in lowercase. A headless Service may have none.
+    pub ports: BTreeSet<(u16, String)>,
+}
+
+impl ServiceSearch {
+    fn matches(&self, service: &Service) -> bool {
+        match self {
+            Self::Name(name) => *name == service.metadata.name || *name == service.qualified_name(),
+            Self::Prefix(prefix) => matches_name_prefix(&service.qualified_name(), prefix),
+            Self::Address(address) => service.addresses().any(|own| own == *address),
+        }
+    }
+}
+
+impl FoundService {
+    fn new(service: &Service, slices: &[Value]) -> Self {
+        let endpoints = slices.iter().flat_map(|slice| items(&slice["endpoints"]));
+        let parse_port = |port: &Value| {
+            let protocol = port["protocol"].as_str().unwrap_or("TCP").to_ascii_lowercase();
+            Some((port["port"].as_u64()?.try_into().ok()?, protocol))
+        };
+        let ports = slices.iter().flat_map(|slice| items(&slice["ports"]));
+        Self {
+            name: service.qualified_name(),
+            cluster_ips: service.cluster_ips(),
+            endpoints: endpoints.filter_map(|endpoint| ip(&endpoint["addresses"][0])).collect(),
+            ports: ports.filter_map(parse_port).collect(),
+        }
+    }
+}
+
+impl Kube {
+    /// Returns the Services that match, with their endpoints.
+    pub async fn search_services(
+        &self,
+        search: &ServiceSearch,
+    ) -> Result<FoundServices, KubeError> {
+        let (mut matches, mut found) = (Vec::new(), FoundServices::default());
+        let visit = |service: Service| {
+            if matches.len() <= MAX_FOUND_SERVICES && search.matches(&service) {
+                matches.push(service);
+            }
+        };
+        let is_complete = self.visit_services(visit).await?;
+        found.truncated = !is_complete || matches.len() > MAX_FOUND_SERVICES;
+        for service in matches.iter().take(MAX_FOUND_SERVICES) {
+            let slices = self.list_endpoint_slices(service).await?;
+            found.services.push(FoundService::new(service, &slices));
+        }
+        Ok(found)
+    }
+}
