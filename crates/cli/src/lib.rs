@@ -167,8 +167,8 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Policy { ask: PolicyCmd::Check { filename, output } } => {
             policy::check(client, filename.as_deref(), output.output)
         }
-        Cmd::Policy { ask: PolicyCmd::Explain { from, to, port, output } } => {
-            into_exit_code(remote::explain(client, &from, &to, &port, output.output))
+        Cmd::Policy { ask: PolicyCmd::Explain(args) } => {
+            into_exit_code(diagnose::explain_policy(client, &args))
         }
         Cmd::Rmpeer { names, force, dry_run, output } => {
             into_exit_code(remote::rmpeer(client, &names, force, dry_run, output.output))

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::{Value, json};
 use weft_commands::StatusSection;
+use weft_commands::names::Name;
 use weft_host::text::sanitize;
 use weft_proto::api::{ClusterStatus, Health, LeaseInfo, Status};
 use weft_status::cluster;
@@ -13,6 +14,7 @@ use weft_status::format_columns;
 use weft_status::{View, policy, screen, weave};
 
 use crate::client::{Client, ClientError, url_encode};
+use crate::diagnose::resolver::resolve_pods;
 use crate::out::Output;
 use crate::out::{Printer, print_stderr, use_color};
 
@@ -128,39 +130,6 @@ fn format_unreachable(client: &Client, error: &ClientError, output: Output) -> S
     format!("{:#}", json!({ "health": Health::Broken, "conditions": [condition] }))
 }
 
-/// `agent policy explain`.
-pub(crate) fn explain(
-    client: &Client,
-    from: &str,
-    to: &str,
-    port: &str,
-    output: Output,
-) -> anyhow::Result<ExitCode> {
-    let (port, protocol) = port.split_once('/').unwrap_or((port, ""));
-    let path = format!(
-        "/v1/policy/explain?from={}&to={}&port={}&protocol={}",
-        url_encode(from),
-        url_encode(to),
-        url_encode(port),
-        url_encode(protocol)
-    );
-    let response: Value = match client.get_json(&path) {
-        Ok(response) => response,
-        Err(error) => {
-            print_stderr(&error.to_string());
-            let is_bad_request = matches!(error, ClientError::Rejected { code: 400, .. });
-            return Ok(ExitCode::from(if is_bad_request { super::EX_USAGE } else { 2 }));
-        }
-    };
-    let text = match output {
-        Output::Text => response["text"].as_str().unwrap_or_default().to_owned(),
-        Output::Json => format!("{response:#}"),
-    };
-    Printer::default().print_verdicts(&text)?;
-    let code = if response["unknown"] == true { 2 } else { u8::from(response["allowed"] != true) };
-    Ok(ExitCode::from(code))
-}
-
 /// `agent report`. The output is always JSON.
 pub(crate) fn report(client: &Client) -> anyhow::Result<ExitCode> {
     let report: Value = client.get_json("/report")?;
@@ -175,9 +144,18 @@ pub(crate) fn config(client: &Client, output: Output) -> anyhow::Result<ExitCode
 /// `agent ps`.
 pub(crate) fn ps(client: &Client, names: &[String], output: Output) -> anyhow::Result<ExitCode> {
     let mut leases: Vec<LeaseInfo> = client.get_json("/v1/attachments")?;
-    let unknown = names.iter().filter(|name| !leases.iter().any(|lease| matches_name(lease, name)));
-    let unknown: Vec<&str> = unknown.map(String::as_str).collect();
-    leases.retain(|lease| names.is_empty() || names.iter().any(|name| matches_name(lease, name)));
+    let (mut selected, mut unknown) = (Vec::new(), Vec::new());
+    for name in names {
+        let is_local = |name: &String| leases.iter().any(|lease| matches_name(lease, name));
+        let pods = if is_local(name) { Ok(vec![name.clone()]) } else { find_pods(client, name) };
+        match pods {
+            Ok(pods) if pods.iter().any(is_local) => selected.extend(pods),
+            Ok(_) => unknown.push(name.clone()),
+            Err(why) => unknown.push(sanitize(&format!("{name} ({why})"))),
+        }
+    }
+    leases
+        .retain(|lease| names.is_empty() || selected.iter().any(|name| matches_name(lease, name)));
     let text = match output {
         Output::Json => format!("{:#}", json!(leases)),
         Output::Text => lease_table(&leases),
@@ -193,12 +171,24 @@ pub(crate) fn ps(client: &Client, names: &[String], output: Output) -> anyhow::R
     Ok(ExitCode::FAILURE)
 }
 
-/// Returns true if `name` is the lease's pod name, with or without the namespace, or a prefix of
-/// its container ID.
+/// Returns the pods that a name with a kind or a namespace stands for, on any node.
+fn find_pods(client: &Client, text: &str) -> anyhow::Result<Vec<String>> {
+    let name = Name::parse(text, None).map_err(anyhow::Error::msg)?;
+    match name.with_kind().or(name.without_kind().filter(|object| object.namespace.is_some())) {
+        Some(object) => Ok(resolve_pods(client, object)?.into_iter().collect()),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Returns true if `name` is the lease's pod name, with or without the namespace, one of its
+/// addresses, or a prefix of its container ID.
 fn matches_name(lease: &LeaseInfo, name: &str) -> bool {
     let pod = lease.pod.as_deref().unwrap_or_default();
     let short = pod.split_once('/').map(|(_, short)| short);
-    lease.key.container_id.starts_with(name) || pod == name || short == Some(name)
+    lease.key.container_id.starts_with(name)
+        || pod == name
+        || short == Some(name)
+        || name.parse().is_ok_and(|address| lease.addresses.contains(&address))
 }
 
 fn lease_table(leases: &[LeaseInfo]) -> String {

@@ -93,7 +93,8 @@ pub enum Cmd {
     },
     /// List a node's pods and their IP addresses
     Ps {
-        /// Show only these pods (NAME or NAMESPACE/NAME) or containers (ID or ID prefix)
+        /// Show only these pods ([NAMESPACE/]NAME or IP address), workloads (such as deploy/web) or
+        /// containers (ID or ID prefix)
         names: Vec<String>,
         #[command(flatten)]
         output: OutputArg,
@@ -125,7 +126,7 @@ pub enum Cmd {
     ///
     /// Run it once, on any other node. The addresses become available after QUARANTINE.
     Rmpeer {
-        /// Names or IDs of the nodes to evict
+        /// Names or IDs of the nodes to evict; a name needs no domain if it is unique without one
         #[arg(required = true)]
         names: Vec<String>,
         /// Evict a node even if it is alive; this cuts off its pods and can cause duplicate
@@ -281,17 +282,7 @@ pub enum PolicyCmd {
     /// Example: `agent policy explain shop/front shop/db 5432`
     ///
     /// Exit code: 0 allowed, 1 denied, 2 unknown.
-    Explain {
-        /// Source of the connection: NAMESPACE/POD or an IP address
-        from: String,
-        /// Destination of the connection: NAMESPACE/POD or an IP address
-        to: String,
-        /// Destination port as PORT or PORT/PROTOCOL, by number or container port name: 80, 53/udp,
-        /// http
-        port: String,
-        #[command(flatten)]
-        output: OutputArg,
-    },
+    Explain(ExplainArgs),
 }
 
 /// A shell for which `agent completion` has a script.
@@ -319,6 +310,28 @@ impl Cmd {
             Self::Recover { .. } => "contacting the voters",
             _ => return None,
         })
+    }
+
+    /// Returns true if the command changes nothing, so that it is safe to run it again.
+    pub fn is_read_only(&self) -> bool {
+        match self {
+            Self::Status { .. }
+            | Self::Explain { .. }
+            | Self::Test(_)
+            | Self::Trace(_)
+            | Self::Capture(_)
+            | Self::Report { .. }
+            | Self::Config { .. }
+            | Self::Ps { .. }
+            | Self::Flows(_)
+            | Self::Services(_)
+            | Self::Ui(_)
+            | Self::Policy { .. }
+            | Self::Version { .. } => true,
+            Self::Rmpeer { dry_run, .. } | Self::Grow { dry_run, .. } => *dry_run,
+            Self::Takeover { check, dry_run, .. } => *check || *dry_run,
+            _ => false,
+        }
     }
 
     /// Returns true if the command writes binary data to stdout.

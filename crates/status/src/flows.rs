@@ -9,14 +9,30 @@ use crate::columns::format_columns;
 use crate::metrics_writer::MetricsWriter;
 use crate::text::format_duration;
 
-/// Renders the output of `agent flows`.
-pub fn render(flows: &Flows) -> String {
-    let head =
-        ["FROM", "TO", "PORT", "SERVICE", "OPEN", "SENT", "RECEIVED", "SENT/S", "RECEIVED/S", ""];
+/// Renders the output of `agent flows`. The verdict comes first, because long names push the last
+/// columns off the screen.
+pub fn render(flows: &Flows, verdict_of: impl Fn(&Flow) -> &'static str) -> String {
+    let head = [
+        "VERDICT",
+        "FROM",
+        "TO",
+        "PORT",
+        "SERVICE",
+        "OPEN",
+        "SENT",
+        "RECEIVED",
+        "SENT/S",
+        "RECEIVED/S",
+        "",
+    ];
     let mut rows = vec![head.map(str::to_owned)];
-    rows.extend(flows.flows.iter().map(|flow| row(flow).map(|cell| sanitize(&cell))));
-    let mut text =
-        if flows.flows.is_empty() { "no flows\n".to_owned() } else { format_columns(&rows) };
+    let rest = flows.flows.iter().map(|flow| row(flow, verdict_of(flow)));
+    rows.extend(rest.map(|cells| cells.map(|cell| sanitize(&cell))));
+    let mut text = match (flows.flows.is_empty(), flows.truncated || !flows.notes.is_empty()) {
+        (true, false) => "no flows\n".to_owned(),
+        (true, true) => "nothing was found, with these limits:\n".to_owned(),
+        (false, _) => format_columns(&rows),
+    };
     if flows.truncated {
         text.push_str("the list is truncated: filter by pod, or raise --limit\n");
     }
@@ -24,7 +40,7 @@ pub fn render(flows: &Flows) -> String {
     text
 }
 
-fn row(flow: &Flow) -> [String; 10] {
+fn row(flow: &Flow, verdict: &str) -> [String; 11] {
     let port = match flow.to.port {
         Some(port) => format!("{port}/{}", flow.protocol),
         None => flow.protocol.clone(),
@@ -39,11 +55,12 @@ fn row(flow: &Flow) -> [String; 10] {
     };
     let remark = flow.group_members.clone().unwrap_or(remark);
     let (from, to, open) = (flow.from.label(), flow.to.label(), flow.open.to_string());
-    let mut row = [from, to, port, service, open, sent, received, out, back, remark];
+    let mut row =
+        [verdict.to_owned(), from, to, port, service, open, sent, received, out, back, remark];
     if let Some(denial) = &flow.refused {
-        row[4..9].fill("-".to_owned());
+        row[5..10].fill("-".to_owned());
         let (packets, ago) = (pluralize(denial.packets, "packet"), format_duration(denial.ago_s));
-        row[9] = format!("DENIED ({}, {packets}, {ago} ago): {}", denial.direction, denial.rule);
+        row[10] = format!("DENIED ({}, {packets}, {ago} ago): {}", denial.direction, denial.rule);
     }
     row
 }
@@ -78,7 +95,9 @@ pub fn metrics(flows: &Flows) -> String {
     // the flows with equal labels.
     let mut series: BTreeMap<[String; 5], [Option<f64>; 4]> = BTreeMap::new();
     for flow in &flows.flows {
-        let service = flow.service.as_ref().map(FlowEndpoint::label).unwrap_or_default();
+        // A denial's Service is known only for a while, and a series must not change its labels.
+        let service = flow.service.as_ref().filter(|_| flow.refused.is_none());
+        let service = service.map(FlowEndpoint::label).unwrap_or_default();
         let port = flow.to.port.map(|port| port.to_string()).unwrap_or_default();
         // A series must not change its labels when a DNS name is learned.
         let to = FlowEndpoint { dns_name: None, ..flow.to.clone() };
@@ -135,11 +154,11 @@ mod tests {
 
     #[test]
     fn flows_as_a_table() {
-        let text = render(&sample());
+        let text = render(&sample(), |_| "ALLOWED");
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         let lines: Vec<_> = text.lines().map(words).collect();
         assert!(lines[1].ends_with("- DENIED (ingress, 3 packets, 5s ago): a rule"), "{text}");
-        assert_eq!(lines[2], "shop/web shop/db 5432/tcp - 2 999 B 1.2 MB 0 B 46 kB");
+        assert_eq!(lines[2], "ALLOWED shop/web shop/db 5432/tcp - 2 999 B 1.2 MB 0 B 46 kB");
         assert!(!text.contains('\u{1b}'));
     }
 

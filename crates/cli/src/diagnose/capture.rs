@@ -10,7 +10,8 @@ use weft_diagnose::Request;
 use weft_diagnose::capture::{CaptureSpec, Packet, Packets, pcapng};
 use weft_host::text::{pluralize, sanitize};
 
-use super::endpoints::{Endpoint, locate};
+use super::endpoints::Endpoint;
+use super::resolver::{Role, resolve};
 use super::{binary_output, exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
 use crate::out::print_stderr;
@@ -26,8 +27,11 @@ pub(crate) fn capture(client: &Client, args: &CaptureArgs) -> ExitCode {
 
 fn run(client: &Client, args: &CaptureArgs) -> anyhow::Result<()> {
     let mut out = binary_output("a pcapng file: add `> pod.pcapng`, or `| tcpdump -nr -`")?;
-    let pod = locate(client, &args.pod)?;
-    let peer = args.peer.as_deref().map(|peer| locate(client, peer)).transpose()?;
+    let namespace = args.namespace.as_deref();
+    let pod = resolve(client, &args.pod, namespace, Role::CapturedPod)?;
+    let role = Role::Destination(pod.pod.as_deref());
+    let peer =
+        args.peer.as_deref().map(|peer| resolve(client, peer, namespace, role)).transpose()?;
     let mut ends = vec![(&pod, peer.as_ref())];
     ends.extend(peer.as_ref().filter(|_| args.both).map(|peer| (peer, Some(&pod))));
 

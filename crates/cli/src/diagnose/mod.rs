@@ -2,11 +2,12 @@
 
 mod capture;
 mod denials;
-mod endpoints;
+pub(crate) mod endpoints;
+mod policy_explain;
 mod report;
+pub(crate) mod resolver;
 mod test;
 mod trace;
-mod workloads;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -21,6 +22,7 @@ use crate::client::Client;
 use crate::out::print_stderr;
 
 pub(crate) use capture::capture;
+pub(crate) use policy_explain::explain_policy;
 pub(crate) use report::report;
 pub(crate) use test::test;
 pub(crate) use trace::trace;

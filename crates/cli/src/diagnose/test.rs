@@ -9,11 +9,14 @@ use serde_json::json;
 use weft_api::messages::{NodeReply, StepError};
 use weft_commands::{EX_USAGE, Output, TestArgs};
 use weft_diagnose::Request;
+use weft_diagnose::destination::{Destination, Query};
 use weft_diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 use weft_diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
 use weft_host::text::{pluralize, sanitize};
+use weft_kube::service_backends::Frontend;
 
-use super::endpoints::cluster_ips;
+use super::endpoints::look_up;
+use super::resolver::{Role, resolve};
 use super::{exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
 use crate::out::{Printer, print_stderr};
@@ -27,14 +30,16 @@ const BEGIN_TIMEOUT_PER_NODE: Duration = Duration::from_millis(30);
 /// Timeout for each of the later steps of `agent test`: sending the probes, and collecting the
 /// counts. Sending takes 2 s if packets are lost.
 const STEP_TIMEOUT: Duration = Duration::from_secs(6);
+/// The check that is always skipped, because no node can connect from outside the cluster.
+const INBOUND_CHECK: &str = "inbound";
 
 /// A value of `--to`.
 #[derive(Debug, Clone)]
 enum Server {
     /// The text as given, and the address that it resolves to.
     Host(String, SocketAddr),
-    /// A Service's `NAMESPACE/NAME` and port.
-    Service(String, u16),
+    /// The name of a Service, pod or workload, and a port.
+    Object(String, u16),
 }
 
 impl Server {
@@ -42,8 +47,10 @@ impl Server {
     fn resolve(&self, client: &Client) -> anyhow::Result<(String, SocketAddr)> {
         Ok(match self {
             Self::Host(text, address) => (text.clone(), *address),
-            Self::Service(name, port) => {
-                (format!("{name}:{port}"), (cluster_ips(client, name)?[0], *port).into())
+            Self::Object(name, port) => {
+                let server = resolve(client, name, None, Role::TestTarget)?;
+                let address = server.addresses.first().context("the server has no address")?;
+                (format!("{name}:{port}"), (*address, *port).into())
             }
         })
     }
@@ -53,7 +60,7 @@ fn parse_server(text: &str) -> Result<Server, String> {
     if let Some((name, port)) = text.split_once(':').filter(|(name, _)| name.contains('/')) {
         let port =
             port.parse().map_err(|_| "expected NAMESPACE/NAME:PORT, such as shop/db:5432")?;
-        return Ok(Server::Service(name.to_owned(), port));
+        return Ok(Server::Object(name.to_owned(), port));
     }
     let mut resolved = text
         .to_socket_addrs()
@@ -95,6 +102,7 @@ fn run(client: &Client, args: &TestArgs, servers: &[Server]) -> anyhow::Result<b
     let test = run_test_steps(client, &args.nodes, Test { plan, targets, ..Test::default() })?;
     let mut checks = test.evaluate();
     super::denials::add_policy_hints(client, &test, &mut checks);
+    checks.extend(test.targets.iter().filter_map(|(_, to)| untested_inbound_path(client, *to)));
     let failed = checks.iter().find(|check| check.result == CheckResult::Failed);
     let untested = failed.is_none() && !sent_packets(&checks);
     let summary = summary(&checks, test.nodes.len(), start.elapsed());
@@ -108,6 +116,29 @@ fn run(client: &Client, args: &TestArgs, servers: &[Server]) -> anyhow::Result<b
     Printer::default().print_verdicts(&text)?;
     ensure!(!untested, "nothing to test: start a pod or a second node, or name a server with --to");
     Ok(failed.is_none())
+}
+
+/// Returns a skipped check if `to` is meant for clients outside the cluster. A node translates its
+/// own connections to such an address, so they succeed even if nothing announces the address.
+fn untested_inbound_path(client: &Client, to: SocketAddr) -> Option<Check> {
+    let query = Query { to, protocol: "TCP".to_owned(), client_node: None };
+    let destination = look_up(client, &Request::Resolve(query));
+    let reason = match destination.unwrap_or_else(|why| Destination::Unknown(why.to_string())) {
+        Destination::Direct | Destination::Translated { frontend: Frontend::ClusterIp, .. } => {
+            return None;
+        }
+        Destination::Translated { name, .. } => format!("{to} is {name}"),
+        Destination::Unknown(why) => format!("{to} may belong to a Service ({why})"),
+    };
+    Some(Check {
+        check: INBOUND_CHECK,
+        result: CheckResult::Skipped,
+        message: format!(
+            "{reason}, and only nodes connected to it: the path of a client outside the cluster \
+             was not tested"
+        ),
+        hint: format!("connect to {to} from a machine outside the cluster"),
+    })
 }
 
 /// Returns true if a check that sends packets has passed. The `nodes` check, which only queries the
@@ -206,7 +237,12 @@ fn summary(checks: &[Check], nodes: usize, elapsed: Duration) -> String {
         0 => String::new(),
         notes => format!(" See {} above.", pluralize(notes, "note")),
     };
-    let skipped: Vec<&str> = with_mark(CheckResult::Skipped).map(|check| check.check).collect();
+    let describe = |check: &Check| match check.check {
+        INBOUND_CHECK => "the path of clients outside the cluster",
+        other => other,
+    };
+    let mut skipped: Vec<&str> = with_mark(CheckResult::Skipped).map(describe).collect();
+    skipped.dedup();
     let not_tested = if skipped.is_empty() {
         String::new()
     } else {

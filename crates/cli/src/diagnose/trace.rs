@@ -15,8 +15,8 @@ use weft_diagnose::trace::{Flow, Hop, Step};
 use weft_host::text::{join_first, sanitize};
 use weft_kube::service_backends::Frontend;
 
+use super::resolver::{self, Role};
 use super::test::run_test_steps;
-use super::workloads::locate_end;
 use super::{exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
 use crate::out::{Printer, print_stderr};
@@ -82,8 +82,10 @@ pub(crate) fn trace(client: &Client, args: &TraceArgs) -> ExitCode {
 }
 
 fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
-    let mut from = locate_end(client, &args.from, args.namespace.as_deref(), None)?;
-    let mut to = locate_end(client, &args.to, args.namespace.as_deref(), Some(&from))?;
+    let namespace = args.namespace.as_deref();
+    let mut from = resolver::resolve(client, &args.from, namespace, Role::Source)?;
+    let role = Role::Destination(from.pod.as_deref());
+    let mut to = resolver::resolve(client, &args.to, namespace, role)?;
     let pairs =
         from.addresses.iter().flat_map(|from| to.addresses.iter().map(move |to| (*from, *to)));
     let pair = pairs.into_iter().find(|(from, to)| from.is_ipv4() == to.is_ipv4());

@@ -34,7 +34,9 @@ impl ChangeDetector {
 
     /// Records a flow. Returns true if it is new, or has a new verdict, connection or denial.
     pub(super) fn record(&mut self, flow: &Flow, verdict: Verdict) -> bool {
-        let ends = [Some(&flow.from), Some(&flow.to), flow.service.as_ref()]
+        // A denial's Service is known only until the client's conntrack entry expires.
+        let service = flow.service.as_ref().filter(|_| flow.refused.is_none());
+        let ends = [Some(&flow.from), Some(&flow.to), service]
             .map(|end| end.map(|it| (it.address, it.port)));
         // Several nodes may each list a denial or a sum of "others" with the same addresses.
         let is_per_node =

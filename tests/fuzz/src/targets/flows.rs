@@ -74,7 +74,7 @@ pub(super) fn response(bytes: &[u8]) {
         assert!(
             all.flows.len() <= FLOW_LIMIT && all.flows.is_sorted_by_key(|it| it.refused.is_none())
         );
-        assert!(!render(&all).contains(|c: char| c.is_control() && c != '\n'));
+        assert!(!render(&all, |_| "-").contains(|c: char| c.is_control() && c != '\n'));
         let is_ours = |line: &str| line.starts_with("# ") || line.starts_with("weft_flow_");
         assert!(metrics(&all).lines().all(is_ours));
     }

@@ -144,5 +144,20 @@ fn agent_test_blames_the_policy_and_not_kube_proxy() -> Result {
     let output = run_agent(node, "test n1 --to 10.96.7.12:15432")?;
     output.assert_output(1, &["network policy denies this from n1", "agent policy explain"])?;
     ensure!(!output.text.contains("masquerading"), "{}", output.text);
+    ensure!(!output.text.contains("outside the cluster"), "{}", output.text);
     Ok(())
+}
+
+#[test]
+fn agent_test_does_not_vouch_for_the_clients_of_a_load_balancer_ip() -> Result {
+    let lab = start()?;
+    let (node, replica) = (lab.cluster.node(3), lab.pods["shop/replica"].address);
+    // The node translates the address, but nothing announces it.
+    let rule = format!("ip daddr 192.0.2.2 tcp dport 15432 dnat to {replica}:5432");
+    let chain = format!("chain services {{ type nat hook output priority -100; {rule}; }}");
+    node.exec(&["nft", &format!("table ip proxy {{ {chain}; }}")])?;
+    let expected = ["service shop/sql, and only nodes", "the path of clients outside the cluster."];
+    wait_for_output(node, "test n3 --to 192.0.2.2:15432", 0, &expected)?;
+    set_endpoints(&lab, &["shop/replica"])?;
+    wait_for_output(node, "capture shop/svc/sql --seconds 1", 0, &["Capturing at shop/replica"])
 }

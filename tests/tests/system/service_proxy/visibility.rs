@@ -64,10 +64,11 @@ fn commands_and_metrics_show_services() -> Result {
     lab.serve("c")?;
     let listed =
         ["default/web", "10.96.0.10:80/TCP", "[::]:30080/UDP", &format!("{b}:7070 (draining)"), &c];
-    for filter in ["", "we", "default/web", "192.0.2.1"] {
+    for filter in ["", "we", "default/web", "svc/web", "default/svc/web", "192.0.2.1"] {
         wait_for_output(node, &format!("services {filter}"), 0, &listed)?;
     }
-    wait_for_output(node, "services db", 0, &["no matching Service"])?;
+    wait_for_output(node, "services db", 1, &["no matching Service"])?;
+    wait_for_output(node, "services svc/we", 1, &["looked for `svc/we`"])?;
     wait_for_output(node, "status", 0, &["1 service, 6 endpoints"])?;
     wait_for_output(node, "flows default/web", 0, &["default/web"])?;
     wait_for_output(node, &format!("trace {a} default/web 80"), 0, &["service default/web", &c])?;

@@ -4,12 +4,14 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use serde_json::json;
 use weft_proto::api::flows::Flows;
 use weft_tests::apiserver::Verb;
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, binaries, stream, wait_until};
 
-use super::{netns_of, query_database, start_shop_lab, try_denied_connection};
+use super::{SERVICE_ADDR, netns_of, query_database, start_shop_lab, try_denied_connection};
+use crate::diagnose::wait_for_output;
 
 fn run_flows_command(node: &Node, arguments: &[&str]) -> Result<String> {
     let (agent, run_dir) = (binaries::agent()?, node.spec().run_dir());
@@ -95,6 +97,61 @@ fn a_filter_finds_every_matching_flow_of_the_unfiltered_list() -> Result {
     }
     assert_eq!(flow_summaries(&lab, 2, &["--all", &outside.to_string()])?, [egress]);
     Ok(())
+}
+
+#[test]
+fn a_services_name_finds_its_denials_and_an_unknown_name_is_an_error() -> Result {
+    let mut lab = start_shop_lab(|builder| builder)?;
+    lab.add("shop", "batch-x", 1, &[])?;
+    lab.api.edit("pods", "shop", "batch-x", |pod| {
+        pod["metadata"]["ownerReferences"] = json!([{ "kind": "Job", "name": "batch" }]);
+        // An init container is running.
+        pod["status"]["phase"] = json!("Pending");
+    })?;
+    lab.api.put(&json!({
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+        "metadata": { "namespace": "shop", "name": "postgres-1",
+            "labels": { "kubernetes.io/service-name": "postgres" } },
+        "ports": [{ "port": 5432 }], "endpoints": [{ "addresses": [lab.pods["shop/db"].address] }],
+    }))?;
+    lab.converge()?;
+    let service: SocketAddr = SERVICE_ADDR.parse()?;
+    let connect = || TcpStream::connect_timeout(&service, Duration::from_millis(100));
+    ensure!(netns_of(&lab, "shop/batch-x").run(connect)?.is_err());
+    // This denial has no conntrack entry with the Service, as if that had expired.
+    try_denied_connection(&lab)?;
+    let (via, direct) =
+        ("shop/batch-x > shop/db as shop/postgres refused", "test/curl > shop/db refused");
+    for (line, expected) in [
+        ("shop/postgres --verdict denied", &[via, direct][..]),
+        ("postgres", &[via, direct]),
+        (&service.ip().to_string(), &[via, direct]),
+        ("svc/postgres --refused", &[via, direct]),
+        ("svc/postgres -n shop", &[via, direct]),
+        ("job/batch", &[via]),
+        ("test/pod/curl", &[direct]),
+    ] {
+        let arguments: Vec<_> = line.split(' ').chain(["--all"]).collect();
+        wait_until(line, WAIT_TIMEOUT, || {
+            let mut found = flow_summaries(&lab, 3, &arguments)?;
+            found.sort();
+            ensure!(found == expected, "{found:?}");
+            Ok(true)
+        })?;
+    }
+    for (line, code, expected) in [
+        ("--all postgres", 0, "\n  DENIED "),
+        ("--all shop/web", 0, "no flows"),
+        ("shop/web", 0, "only the flows on this node were searched"),
+        ("--all shop/wbe", 1, "no node has a pod whose name starts with `shop/wbe`"),
+        ("--all deploy/web", 1, "no running pod belongs to a Deployment `web`"),
+        ("--all svc/post", 1, "there is no Service `post`"),
+        ("--all shop/secret/x", 1, "unknown kind"),
+    ] {
+        wait_for_output(lab.cluster.node(3), &format!("flows {line}"), code, &[expected])?;
+    }
+    lab.api.deny(Verb::List, "endpointslices.discovery.k8s.io");
+    wait_for_output(lab.cluster.node(3), "flows --all postgres", 0, &["may be missing"])
 }
 
 #[test]

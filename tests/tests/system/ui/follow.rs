@@ -29,7 +29,6 @@ fn flows_are_filtered_by_namespace_port_and_verdict() -> Result {
         ("-n test", &["test/curl"]),
         ("-n shop web", &["shop/web"]),
         ("-n test shop/db", &["test/curl"]),
-        ("-n sho", &[]),
         ("--port 5432/udp", &[]),
         ("--verdict allowed --limit 1", &["shop/web"]),
         ("--verdict DROPPED,unanswered", &["test/curl"]),
@@ -44,6 +43,7 @@ fn flows_are_filtered_by_namespace_port_and_verdict() -> Result {
             Ok(true)
         })?;
     }
+    wait_for_output(node, "flows --all -n sho", 1, &["starts with `sho/`"])?;
     for bad in ["--port 0", "--port 80/http", "--verdict maybe", "-n a/b", "--namespace="] {
         wait_for_output(node, &format!("flows {bad}"), 64, &["invalid value"])?;
     }
