@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use anyhow::{Context, Result, bail, ensure};
-use weft_commands::Ticker;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use weft_commands::{Ticker, short_name};
 
 use crate::kubectl::{Kubectl, read_output, read_output_quietly};
 
@@ -20,6 +20,8 @@ const POD_ROW: &str = concat!(
     r#"{.status.containerStatuses[?(@.name=="weft")].state.running.startedAt}"#,
 );
 const NODE_ROW: &str = r"{.metadata.name}={.metadata.annotations.weft\.io/cluster}";
+/// Maximum number of pods in which a read-only command is tried.
+const MAX_ATTEMPTS: usize = 5;
 
 /// The state of an agent pod, healthiest first. An agent that is not ready can still report why.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +43,13 @@ impl AgentPod {
     pub(crate) fn exec(&self, kubectl: &Kubectl, with_stdin: bool) -> Command {
         let mut command = kubectl.command(if with_stdin { &["exec", "-i"] } else { &["exec"] });
         command.args(["-n", &self.namespace, &self.name, "-c", "weft", "--", "agent"]);
+        command
+    }
+
+    /// Returns a command that succeeds at once if kubectl can reach this pod.
+    pub(crate) fn probe(&self, kubectl: &Kubectl) -> Command {
+        let mut command = self.exec(kubectl, false);
+        command.arg("version");
         command
     }
 
@@ -85,17 +94,26 @@ impl Agents {
         Ok(Self { pods, may_be_migrating: !takeover.is_empty() })
     }
 
-    /// Returns the healthiest pod on `node`, or on any node.
-    pub(crate) fn select(&self, node: Option<&str>) -> Result<&AgentPod> {
-        let candidates = self.pods.iter().filter(|pod| node.is_none_or(|it| pod.node == it));
+    /// Returns the healthiest pod on the node with this full or short name.
+    pub(crate) fn select(&self, name: &str) -> Result<&AgentPod> {
+        let nodes = || self.pods.iter().map(|pod| &pod.node);
+        let mut node = name;
+        if nodes().any(|full| short_name::abbreviates(name, full)) {
+            node = short_name::expand(name, nodes()).map_err(|why| anyhow!(why))?;
+        }
+        let candidates = self.pods.iter().filter(|pod| pod.node == node);
         candidates.min_by_key(|pod| pod.state).with_context(|| {
-            let nodes: Vec<&str> = self.pods.iter().map(|pod| pod.node.as_str()).collect();
-            format!(
-                "no agent runs on node {}; nodes with an agent: {}",
-                node.unwrap_or_default(),
-                nodes.join(" ")
-            )
+            let nodes: Vec<&str> = nodes().map(String::as_str).collect();
+            format!("no agent runs on node {name}; nodes with an agent: {}", nodes.join(" "))
         })
+    }
+
+    /// Returns the pods in which to try a command, healthiest first.
+    pub(crate) fn candidates(&self) -> Vec<&AgentPod> {
+        let mut pods: Vec<_> = self.pods.iter().collect();
+        pods.sort_by_key(|pod| pod.state);
+        pods.truncate(MAX_ATTEMPTS);
+        pods
     }
 
     /// During a migration, returns a pod whose agent has joined the weft cluster. The agents on nodes
@@ -116,7 +134,16 @@ impl Agents {
     }
 }
 
-/// Returns the [`DAEMONSET_ROW`] of weft's DaemonSet. This is the first request, during which a
+/// Returns true if weft's DaemonSet is in this namespace.
+pub(crate) fn is_installed_in(kubectl: &Kubectl, namespace: &str) -> Result<bool> {
+    let list = kubectl.list(&["daemonsets", "-n", namespace, "-l", "name=weft"], DAEMONSET_ROW);
+    let failure = format!(
+        "cannot list DaemonSets in {namespace}; pass weft's namespace with -n before the command"
+    );
+    Ok(!read_output(list, &failure)?.trim().is_empty())
+}
+
+/// Returns the [`DAEMONSET_ROW`] of weft's DaemonSet. This may be the first request, during which a
 /// credential plugin may show a prompt, so it reports no progress.
 fn find_daemonset(kubectl: &Kubectl, namespace: Option<&str>) -> Result<[String; 4]> {
     let (scope, failure) = match namespace {
@@ -136,7 +163,8 @@ fn find_daemonset(kubectl: &Kubectl, namespace: Option<&str>) -> Result<[String;
         }
         ([], Some(namespace)) => bail!(
             "no DaemonSet in namespace {namespace} has the label name=weft; -n is the namespace \
-             where weft is installed, unless it comes after `flows` or `trace`"
+             where weft is installed, unless it comes after `flows`, `trace`, `capture`, \
+             `policy check` or `policy explain`"
         ),
         (several, _) => {
             let names: Vec<_> = several.iter().map(|row| row[..2].join("/")).collect();

@@ -3,9 +3,13 @@
 //! The agent has a `--kubeconfig` of its own. If it got that flag, it would accept it, and the
 //! command would act on the default cluster.
 
+use std::path::Path;
+
 use anyhow::{Result, ensure};
 
+use crate::agents::is_installed_in;
 use crate::kubectl::{BOOLEAN_FLAGS, Kubectl, VALUE_FLAGS};
+use crate::warn;
 
 /// The flags of kubectl that select a cluster.
 const CLUSTER_FLAGS: [&str; 5] = ["--context", "--kubeconfig", "--cluster", "-s", "--server"];
@@ -16,6 +20,11 @@ pub(crate) struct Invocation {
     pub(crate) kubectl: Kubectl,
     /// The flags that select the cluster, quoted for a shell, each with a leading space.
     pub(crate) cluster_flags: String,
+    /// The value of `-n` after `capture`, `policy check` or `policy explain`. See
+    /// [`Self::assign_namespace`].
+    trailing_namespace: Option<String>,
+    /// The namespace of the workloads, which the agent gets as `-n`.
+    pub(crate) workload_namespace: Option<String>,
     /// The node whose agent runs the command.
     pub(crate) node: Option<String>,
     /// The namespace where weft is installed.
@@ -52,6 +61,9 @@ impl Invocation {
                     parsed.file = Some(take_value());
                 }
                 (_, "--node") => parsed.node = Some(require(take_value())?),
+                ("capture" | "policy", "-n" | "--namespace") => {
+                    parsed.trailing_namespace = Some(require(take_value())?);
+                }
                 (_, "-n" | "--namespace") => parsed.namespace = Some(require(take_value())?),
                 _ if BOOLEAN_FLAGS.contains(&flag) => parsed.kubectl.flags.push(word.clone()),
                 _ if VALUE_FLAGS.contains(&flag) => {
@@ -70,7 +82,36 @@ impl Invocation {
                 }
             }
         }
+        if parsed.command == "policy"
+            && parsed.arguments.get(1).is_some_and(|word| word == "suggest")
+        {
+            parsed.namespace = parsed.trailing_namespace.take().or(parsed.namespace);
+        }
         Ok(parsed)
+    }
+
+    /// Decides what `-n` after `capture`, `policy check` or `policy explain` means. It is the
+    /// namespace of the workloads. But if weft is installed there and no other `-n`
+    /// says so, it only selects weft's DaemonSet, as it does after any other command.
+    pub(crate) fn assign_namespace(&mut self) -> Result<()> {
+        let Some(namespace) = self.trailing_namespace.take() else { return Ok(()) };
+        if self.namespace.is_some() || !is_installed_in(&self.kubectl, &namespace)? {
+            self.workload_namespace = Some(namespace);
+            return Ok(());
+        }
+        warn(&format!(
+            "-n {namespace} only selects the weft that is installed there; to also make it the \
+             namespace of your names and policies, repeat it before `{}`",
+            self.command
+        ));
+        self.namespace = Some(namespace);
+        Ok(())
+    }
+
+    /// Returns true if the input can be sent a second time. A pipe may be partly consumed.
+    pub(crate) fn can_reread_input(&self) -> bool {
+        let is_stored = |path: &String| Path::new(path).is_file() || Path::new(path).is_dir();
+        self.file.iter().all(|path| path != "-" && is_stored(path))
     }
 
     /// Returns true if the agent's arguments include this flag.

@@ -12,7 +12,7 @@ const OPTIONS_HELP: &str = "\
 Options:
   --node NODE     Use the agent on this node, instead of any ready agent
   -n NAMESPACE    The namespace where weft is installed; by default, search all.
-                  After `flows` or `trace`: the namespace of your workloads
+                  After a command with its own -n: that of your workloads
 
 The flags in `kubectl options`, such as --context, work anywhere after `weft`.
 The default command is `status --all`. Each command has its own --help.";

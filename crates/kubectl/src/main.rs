@@ -49,7 +49,10 @@ fn dispatch() -> Result<u8> {
     }
     match definition::parse(&invocation.arguments) {
         Parsed::Local(text) => print(&text),
-        Parsed::Remote(command) => run::run(&invocation, command.as_ref()),
+        Parsed::Remote(command) => {
+            invocation.assign_namespace()?;
+            run::run(&invocation, command.as_ref())
+        }
     }
 }
 

@@ -6,12 +6,13 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context, Result, bail, ensure};
-use weft_commands::{Cmd, EX_USAGE};
+use weft_commands::names::{Name, POD};
+use weft_commands::{Cmd, EX_USAGE, MAX_FLOW_NODES};
 
 use crate::agents::{AgentPod, Agents, PodState};
 use crate::arguments::Invocation;
-use crate::exec::{EXIT_BROKEN_PIPE, run_to_end};
-use crate::kubectl::{Kubectl, read_output};
+use crate::exec::{EXIT_BROKEN_PIPE, Outcome, run_to_end};
+use crate::kubectl::{Kubectl, read_output, read_output_quietly};
 use crate::{ui, warn};
 
 /// Returns the agent's exit code. `command` is `None` if the plugin cannot parse the arguments.
@@ -27,25 +28,26 @@ pub(crate) fn run(invocation: &Invocation, command: Option<&Cmd>) -> Result<u8> 
     );
     let input = open_input(invocation, command)?;
     let agents = Agents::discover(kubectl, invocation.namespace.as_deref())?;
-    let pod = select_pod(invocation, &agents)?;
-    if let Some(Cmd::Ui(args)) = command {
-        return ui::serve(kubectl, pod, args.port);
+    let mut pods = select_pods(invocation, command, &agents)?;
+    if !command.is_some_and(Cmd::is_read_only) || !invocation.can_reread_input() {
+        pods.truncate(1);
     }
-
-    let mut exec = pod.exec(kubectl, input.is_some());
-    let arguments = &invocation.arguments;
-    let (flags, verbatim) =
-        arguments.split_at(arguments.iter().take_while(|it| *it != "--").count());
-    exec.args(flags).args(implied_flags(invocation, command)).args(verbatim);
-    exec.stdin(input.unwrap_or_else(Stdio::inherit));
-    let code = run_to_end(exec, command)?;
+    if let Some(Cmd::Ui(args)) = command {
+        return ui::serve(kubectl, &pods, args.port);
+    }
+    let added = implied_flags(invocation, command, &agents);
+    let (pod, code) = run_in_first_reachable(invocation, command, &pods, &added, input)?;
+    if invocation.node.is_none() && covers_one_node(command, &added) {
+        warn(&format!("this covers only node {}; choose another with --node", pod.node));
+    }
 
     match command {
         _ if code == EXIT_BROKEN_PIPE => {}
         Some(known)
             if code == EX_USAGE
                 && (matches!(known, Cmd::Flows(_) | Cmd::Trace(_))
-                    || invocation.has_flag("--dry-run")) =>
+                    || invocation.has_flag("--dry-run")
+                    || invocation.workload_namespace.is_some()) =>
         {
             warn(
                 "the agent may be too old for these options: compare `version` and `version --client`",
@@ -65,6 +67,48 @@ pub(crate) fn run(invocation: &Invocation, command: Option<&Cmd>) -> Result<u8> 
         _ => {}
     }
     Ok(code)
+}
+
+/// Runs the command with the `added` flags. Returns the pod in which it ran, and its exit code.
+fn run_in_first_reachable<'a>(
+    invocation: &Invocation,
+    command: Option<&Cmd>,
+    pods: &[&'a AgentPod],
+    added: &[String],
+    mut input: Option<Stdio>,
+) -> Result<(&'a AgentPod, u8)> {
+    let Invocation { kubectl, arguments, .. } = invocation;
+    let (flags, verbatim) =
+        arguments.split_at(arguments.iter().take_while(|word| *word != "--").count());
+    let mut pods = pods.iter().peekable();
+    while let Some(pod) = pods.next() {
+        let mut exec = pod.exec(kubectl, input.is_some());
+        exec.args(flags).args(added).args(verbatim).stdin(input.unwrap_or_else(Stdio::inherit));
+        let probe = pods.peek().map(|_| pod.probe(kubectl));
+        let failure = format!("cannot reach the agent on node {} (pod {})", pod.node, pod.name);
+        match (run_to_end(exec, command, probe)?, pods.peek()) {
+            (Outcome::Exited(code), _) => return Ok((pod, code)),
+            (Outcome::Failed { has_output: false }, Some(next)) => {
+                warn(&format!("{failure}; trying node {}", next.node));
+            }
+            _ if command.is_some_and(Cmd::is_read_only) => {
+                bail!("{failure}; choose another node with --node")
+            }
+            _ => bail!("{failure}; the command may or may not have run"),
+        }
+        input = open_input(invocation, command)?;
+    }
+    bail!("there is no agent pod")
+}
+
+/// Returns true if the output lists the pods or flows of one node, and does not say so.
+fn covers_one_node(command: Option<&Cmd>, added: &[String]) -> bool {
+    match command {
+        Some(Cmd::Flows(args)) => {
+            !args.all && args.node.is_none() && !added.iter().any(|flag| flag == "--all")
+        }
+        other => matches!(other, Some(Cmd::Ps { .. } | Cmd::Status { part: Some(_), .. })),
+    }
 }
 
 /// Also recognizes the command if it has a flag that only a newer agent knows.
@@ -97,38 +141,66 @@ fn open_input(invocation: &Invocation, command: Option<&Cmd>) -> Result<Option<S
     })
 }
 
-fn select_pod<'a>(invocation: &Invocation, agents: &'a Agents) -> Result<&'a AgentPod> {
-    let Invocation { kubectl, node, command, arguments, .. } = invocation;
-    if node.is_some() || command == "takeover" {
-        return agents.select(node.as_deref());
+/// Returns the pods that are suitable for the command, best first.
+fn select_pods<'a>(
+    invocation: &Invocation,
+    command: Option<&Cmd>,
+    agents: &'a Agents,
+) -> Result<Vec<&'a AgentPod>> {
+    let node = match &invocation.node {
+        None if invocation.command == "capture" => find_captured_node(invocation, command)?,
+        node => node.clone(),
+    };
+    if let Some(node) = node {
+        return Ok(vec![agents.select(&node)?]);
     }
-    // Only the agent on a pod's own node returns full packets.
-    let names = arguments.iter().filter(|word| !word.starts_with(['-', '/']));
-    let captured = names.filter_map(|word| word.split_once('/')).find(|(_, pod)| !pod.is_empty());
-    if let Some((namespace, pod)) = captured.filter(|_| command == "capture") {
-        let get = kubectl.command(&[
-            "get",
-            "pod",
-            "-n",
-            namespace,
-            "-o",
-            "jsonpath={.spec.nodeName}",
-            "--",
-            pod,
-        ]);
-        let node = read_output(get, &format!("cannot find the node of {namespace}/{pod}"))?;
-        if !node.is_empty() {
-            return agents.select(Some(&node));
+    if invocation.command == "takeover" {
+        return Ok(agents.candidates());
+    }
+    Ok(agents
+        .select_migrated(&invocation.kubectl)
+        .map_or_else(|| agents.candidates(), |pod| vec![pod]))
+}
+
+/// Returns the node of the first argument that names a pod with its namespace. Only the agent on a
+/// pod's own node returns full packets.
+fn find_captured_node(invocation: &Invocation, command: Option<&Cmd>) -> Result<Option<String>> {
+    let Invocation { kubectl, arguments, workload_namespace, .. } = invocation;
+    let (words, namespace): (Vec<&String>, _) = match command {
+        Some(Cmd::Capture(args)) => {
+            ([&args.pod].into_iter().chain(&args.peer).collect(), workload_namespace.as_deref())
         }
+        _ => (arguments.iter().filter(|word| !word.starts_with(['-', '/'])).collect(), None),
+    };
+    let mut names = words.into_iter().filter_map(|word| Name::parse(word, namespace).ok());
+    let Some((name, namespace, pod)) = names.find_map(|name| {
+        let object = name.objects().next().filter(|object| !object.name.is_empty())?;
+        Some((name, object.namespace?, object))
+    }) else {
+        return Ok(None);
+    };
+    if pod.kind.is_some_and(|kind| kind != POD) {
+        return Ok(None);
     }
-    agents.select_migrated(kubectl).map_or_else(|| agents.select(None), Ok)
+    // The name may be a workload's, which the agent resolves.
+    let flags = ["--ignore-not-found", "-o", "jsonpath={.spec.nodeName}"];
+    let get = kubectl
+        .command(&[&["get", "pod", "-n", namespace], &flags[..], &["--", pod.name]].concat());
+    let node = match name.with_kind() {
+        Some(_) => read_output_quietly(get),
+        None => read_output(get, &format!("cannot find the node of {pod}"))?,
+    };
+    Ok(Some(node).filter(|node| !node.is_empty()))
 }
 
 /// Returns the flags that the plugin adds to the agent's arguments.
-fn implied_flags(invocation: &Invocation, command: Option<&Cmd>) -> Vec<String> {
+fn implied_flags(invocation: &Invocation, command: Option<&Cmd>, agents: &Agents) -> Vec<String> {
     let mut flags = Vec::new();
     if invocation.file.is_some() {
         flags.extend(["-f", "-"].map(str::to_owned));
+    }
+    if let Some(namespace) = &invocation.workload_namespace {
+        flags.extend(["-n".to_owned(), namespace.clone()]);
     }
     if invocation.command == "test"
         && !invocation.has_flag("--dns")
@@ -139,10 +211,9 @@ fn implied_flags(invocation: &Invocation, command: Option<&Cmd>) -> Vec<String> 
     if let Some(Cmd::Flows(args)) = command {
         // The flows of one arbitrary node would look like those of the whole cluster.
         let has_scope = args.all || args.node.is_some() || invocation.node.is_some();
-        if !has_scope && (args.follow || args.has_filter_flags()) {
+        let fits = agents.pods.len() <= MAX_FLOW_NODES;
+        if !has_scope && (fits || args.follow || args.has_filter_flags()) {
             flags.push("--all".to_owned());
-        } else if !has_scope && (args.refused || args.pod.is_some()) {
-            warn("these are the flows of only one node: add --all, or choose a node with --node");
         }
     }
     if follows_flows(invocation, command) && !invocation.has_flag("--until-eof") {

@@ -8,19 +8,34 @@ use anyhow::{Context, Result, bail};
 use crate::agents::AgentPod;
 use crate::kubectl::{ChildGuard, Kubectl, spawn};
 
-/// Serves the web UI until the plugin is stopped or the connection fails. Port 0 is any free port.
-pub(crate) fn serve(kubectl: &Kubectl, pod: &AgentPod, port: u16) -> Result<u8> {
-    let AgentPod { namespace, name, .. } = pod;
-    // `agent ui` exits when its stdin closes, which happens however the plugin exits.
-    let mut exec = pod.exec(kubectl, true);
-    let mut agent =
-        spawn(exec.args(["ui", "--until-eof"]).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
-    let mut url = String::new();
-    BufReader::new(agent.stdout.as_mut().context("kubectl has no stdout")?).read_line(&mut url)?;
-    let parts = url.strip_prefix("http://127.0.0.1:").and_then(|rest| rest.split_once('/'));
-    let (remote_port, path) =
-        parts.with_context(|| format!("the agent in {name} did not start the web UI"))?;
+/// Serves the web UI from the first of `pods` that starts it, until the plugin is stopped or the
+/// connection fails. Port 0 is any free port.
+pub(crate) fn serve(kubectl: &Kubectl, pods: &[&AgentPod], port: u16) -> Result<u8> {
+    for pod in pods {
+        // `agent ui` exits when its stdin closes, which happens however the plugin exits.
+        let mut exec = pod.exec(kubectl, true);
+        let mut agent =
+            spawn(exec.args(["ui", "--until-eof"]).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+        let mut url = String::new();
+        let output = agent.stdout.as_mut().context("kubectl has no stdout")?;
+        BufReader::new(output).read_line(&mut url)?;
+        match url.strip_prefix("http://127.0.0.1:").and_then(|rest| rest.split_once('/')) {
+            Some((remote_port, path)) => {
+                return forward_port(kubectl, pod, port, remote_port, path);
+            }
+            None => crate::warn(&format!("the agent in {} did not start the web UI", pod.name)),
+        }
+    }
+    bail!("cannot serve the web UI")
+}
 
+fn forward_port(
+    kubectl: &Kubectl,
+    AgentPod { namespace, name, .. }: &AgentPod,
+    port: u16,
+    remote_port: &str,
+    path: &str,
+) -> Result<u8> {
     let ports = if port == 0 { format!(":{remote_port}") } else { format!("{port}:{remote_port}") };
     let mut forward =
         kubectl.command(&["port-forward", "-n", namespace, name, "--address", "127.0.0.1", &ports]);

@@ -1,5 +1,6 @@
 //! `kubectl weft` picks the right cluster and pod. A mock `kubectl` logs every call.
 
+mod failover;
 mod help;
 mod streams;
 
@@ -25,6 +26,7 @@ case "$*" in
 "get pods -n "*) sed -n "s/^$4 //p" pods ;;
 "get nodes "*) cat nodes ;;
 "get pod -n shop "*" db") printf n3 ;;
+"get pod -n "*" --ignore-not-found "*) ;;
 "get services "*) echo None 10.96.0.10 10.96.0.11 ;;
 "exec "*" agent status -o json") echo "\"role\": \"$(cat "role-$4" || echo founding)\"" ;;
 "exec -i "*" agent ui --until-eof") echo http://127.0.0.1:41000/key/ui; cat ;;
@@ -114,7 +116,13 @@ fn it_selects_the_agent_of_the_given_node_or_a_ready_one() -> Result {
         (&["--node", "n3", "flows", "--port=80"], "weft-c", "flows --port=80"),
         (&["trace", "ds/a", "b", "80", "-nshop"], "weft-b", "trace ds/a b 80 -nshop"),
         (&["test", "--", "n1"], "weft-b", "test --dns 10.96.0.10 -- n1"),
-        (&["ps", "--", "--node", "n3"], "weft-b", "ps -- --node n3"),
+        (&["rmpeer", "--", "--node", "n3"], "weft-b", "rmpeer -- --node n3"),
+        (&["flows"], "weft-b", "flows --all"),
+        (&["flows", "svc/db"], "weft-b", "flows svc/db --all"),
+        (&["capture", "db", "-n", "shop"], "weft-c", "capture db -n shop"),
+        (&["capture", "shop/pod/db"], "weft-c", "capture shop/pod/db"),
+        (&["capture", "deploy/web"], "weft-b", "capture deploy/web"),
+        (&["capture", "shop/frontend"], "weft-b", "capture shop/frontend"),
         (&["newer-command", "--help"], "weft-b", "newer-command --help"),
     ] {
         cluster.expect_exec(arguments, pod, command)?;
@@ -127,6 +135,47 @@ fn it_selects_the_agent_of_the_given_node_or_a_ready_one() -> Result {
     cluster.set("pods", pods)?;
     cluster.expect_exec(&["status"], "new", "status")?;
     cluster.expect_exec(&["status", "--node", "n1"], "new", "status")
+}
+
+#[test]
+fn a_node_name_needs_no_domain_if_it_is_unique() -> Result {
+    let cluster = MockCluster::new()?;
+    let nodes = ["a.fra1.example", "b.fra1.example", "b.ams1.example", "c.example", "c"];
+    let row = |node| format!("net weft-{node}|{node}|uid|True||started\n");
+    cluster.set("pods", &nodes.map(row).concat())?;
+    for (name, node) in [("a", nodes[0]), ("b.ams1", nodes[2]), ("c", "c")] {
+        cluster.expect_exec(&["--node", name, "status"], &format!("weft-{node}"), "status")?;
+    }
+    cluster.expect_rejection(&["--node", "b", "status"], "may be b.ams1.example, b.fra1.example")
+}
+
+#[test]
+fn a_list_from_one_node_says_so() -> Result {
+    let cluster = MockCluster::new()?;
+    ensure!(cluster.weft(&["ps"])?.1.contains("covers only node n2"));
+    let row = |number| format!("net weft-{number}|n{number}|uid|True||started\n");
+    cluster.set("pods", &(1..=65).map(row).collect::<String>())?;
+    let (_, text) = cluster.weft(&["flows"])?;
+    ensure!(text.contains("agent flows\n") && text.contains("covers only node n1"), "{text}");
+    Ok(())
+}
+
+#[test]
+fn the_namespace_after_a_command_reaches_the_agent_unless_it_is_wefts() -> Result {
+    let cluster = MockCluster::new()?;
+    for (line, command) in [
+        ("policy check -n shop", "policy check -n shop"),
+        ("policy -nshop explain a b 80", "policy explain a b 80 -n shop"),
+        ("-n net policy check -n net", "policy check -n net"),
+        ("-n net policy check", "policy check"),
+        ("policy suggest shop -n net", "policy suggest shop"),
+    ] {
+        cluster.expect_exec(&line.split(' ').collect::<Vec<_>>(), "weft-b", command)?;
+    }
+    let (_, text) = cluster.weft(&["policy", "check", "-n", "net"])?;
+    ensure!(text.contains("agent policy check\n") && text.contains("only selects"), "{text}");
+    ensure!(!cluster.calls()?.contains("--all-namespaces"));
+    Ok(())
 }
 
 #[test]
@@ -204,13 +253,13 @@ fn during_a_migration_it_selects_a_migrated_node() -> Result {
     let cluster = MockCluster::new()?;
     cluster.set("daemonsets", "net|weft|uid|TAKEOVER\n")?;
     cluster.set("nodes", "n1=\nn2=\nn3=\n")?;
-    cluster.expect_exec(&["flows"], "weft-b", "flows")?;
+    cluster.expect_exec(&["flows"], "weft-b", "flows --all")?;
     cluster.set("role-weft-c", "voter")?;
     // Three cases: only n3 has migrated; n2 has migrated and rolled back; the user may not list
     // Nodes.
     for nodes in ["n1=\nn2=\nn3=id\n", "n1=\nn2=id\nn3=id\n", ""] {
         cluster.set("nodes", nodes)?;
-        cluster.expect_exec(&["flows"], "weft-c", "flows")?;
+        cluster.expect_exec(&["flows"], "weft-c", "flows --all")?;
     }
     cluster.expect_exec(&["--node", "n2", "flows"], "weft-b", "flows")
 }

@@ -9,7 +9,7 @@ use weft_tests::background::Background;
 use super::MockCluster;
 
 /// Returns a cluster whose agent runs this shell script for every command.
-fn cluster_with_agent(script: &str) -> Result<MockCluster> {
+pub(super) fn cluster_with_agent(script: &str) -> Result<MockCluster> {
     let cluster = MockCluster::new()?;
     cluster.set("agent", script)?;
     Ok(cluster)
