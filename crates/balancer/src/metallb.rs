@@ -1,6 +1,7 @@
 //! `agent import-metallb`: converts MetalLB's custom resources to weft's.
 
 use anyhow::{Context, Result, bail, ensure};
+use ipnet::IpNet;
 use serde_json::{Value, json};
 use weft_config::LoadBalancerConfig;
 
@@ -31,7 +32,14 @@ pub fn convert(input: &Value) -> Result<Conversion> {
                 ("AddressPool", converter.convert_pool(item), &mut objects.pools)
             }
             Some("BGPPeer") => ("BGPRouter", converter.convert_peer(item), &mut objects.routers),
-            _ => continue,
+            Some("L2Advertisement" | "BGPAdvertisement" | "BFDProfile" | "Community") => continue,
+            _ => {
+                if text(&item["apiVersion"]).starts_with("metallb.io/") {
+                    let (kind, name) = (text(&item["kind"]), name(item));
+                    converter.notes.push(format!("{kind} {name} was ignored: the kind is unknown"));
+                }
+                continue;
+            }
         };
         let mut spec =
             spec.with_context(|| format!("cannot convert {} {}", text(&item["kind"]), name(item)))?;
@@ -116,7 +124,7 @@ impl<'a> Converter<'a> {
             aliases.iter().find(|it| it["name"] == *community).map_or(community, |it| &it["value"])
         };
         Ok(json!({
-            "addresses": spec["addresses"],
+            "addresses": Vec::from_iter(list(&spec["addresses"]).iter().map(clear_host_bits)),
             "autoAssign": spec["autoAssign"],
             "avoidBuggyIPs": spec["avoidBuggyIPs"] == true,
             "priority": allocation["priority"].as_u64().filter(|it| *it > 0),
@@ -171,6 +179,13 @@ impl<'a> Converter<'a> {
         let interval = number("transmitInterval", 300).max(number("receiveInterval", 300));
         Ok(json!({"intervalMilliseconds": interval, "multiplier": number("detectMultiplier", 3)}))
     }
+}
+
+/// MetalLB reads a CIDR with host bits, such as `192.0.2.200/27`, as its whole network.
+fn clear_host_bits(range: &Value) -> Value {
+    text(range)
+        .parse::<IpNet>()
+        .map_or_else(|_| range.clone(), |cidr| json!(cidr.trunc().to_string()))
 }
 
 fn common_value<'a>(advertisements: &[&'a Value], field: &str) -> Result<&'a Value> {

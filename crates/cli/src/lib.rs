@@ -8,6 +8,7 @@ mod diagnose;
 mod explain;
 mod flows;
 mod load_balancer;
+mod manifests;
 mod out;
 mod policy;
 mod recover;
@@ -83,7 +84,7 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
         None | Some(Cmd::Run) => daemon(env, flags, hooks),
         Some(Cmd::Explain { reason }) => into_exit_code(explain::explain(reason.as_deref())),
         Some(Cmd::Completion { shell }) => into_exit_code(completion::print_script(shell)),
-        Some(Cmd::ImportMetallb) => into_exit_code(load_balancer::import_metallb()),
+        Some(Cmd::ImportMetallb(files)) => into_exit_code(load_balancer::import_metallb(files)),
         Some(Cmd::ApiVip(args)) => match Config::parse(env, flags) {
             Ok(config) => {
                 init_log(&config);
@@ -164,9 +165,7 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Policy { ask: PolicyCmd::Suggest { namespace, allow_incomplete } } => {
             into_exit_code(policy::suggest(client, &namespace, allow_incomplete))
         }
-        Cmd::Policy { ask: PolicyCmd::Check { filename, output } } => {
-            policy::check(client, filename.as_deref(), output.output)
-        }
+        Cmd::Policy { ask: PolicyCmd::Check(args) } => policy::check(client, &args),
         Cmd::Policy { ask: PolicyCmd::Explain(args) } => {
             into_exit_code(diagnose::explain_policy(client, &args))
         }
@@ -205,7 +204,7 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         | Cmd::Explain { .. }
         | Cmd::Completion { .. }
         | Cmd::ApiVip(_)
-        | Cmd::ImportMetallb
+        | Cmd::ImportMetallb(_)
         | Cmd::Cleanup { .. }
         | Cmd::Version { .. }
         | Cmd::Lab { .. } => ExitCode::FAILURE,

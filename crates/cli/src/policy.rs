@@ -1,17 +1,21 @@
 //! `agent policy suggest` and `agent policy check`.
 
-use std::io::Read;
-use std::path::Path;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weft_commands::CheckArgs;
 use weft_host::text::{pluralize, sanitize};
+use weft_kube::manifest::is_checked_kind;
 use weft_proto::api::workloads::*;
 use weft_status::{format_columns, format_duration};
 
 use crate::client::{Client, url_encode};
+use crate::manifests::visit_objects;
 use crate::out::{Output, Printer, print_stderr};
 
+const DEFAULT_NAMESPACE: &str = "default";
 /// The exit code after an error, or if the history is too incomplete for a result.
 const EXIT_UNKNOWN: u8 = 2;
 
@@ -36,8 +40,8 @@ pub(crate) fn suggest(
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn check(client: &Client, file: Option<&Path>, output: Output) -> ExitCode {
-    run_check(client, file, output)
+pub(crate) fn check(client: &Client, args: &CheckArgs) -> ExitCode {
+    run_check(client, args)
         .unwrap_or_else(|error| {
             print_stderr(&format!("error: {}", sanitize(&format!("{error:#}"))));
             EXIT_UNKNOWN
@@ -45,10 +49,11 @@ pub(crate) fn check(client: &Client, file: Option<&Path>, output: Output) -> Exi
         .into()
 }
 
-fn run_check(client: &Client, file: Option<&Path>, output: Output) -> Result<u8> {
-    let manifest =
-        file.map(|it| read_manifest(it).with_context(|| format!("cannot read {}", it.display())));
-    let request = serde_json::to_string(&PolicyCheckRequest { manifest: manifest.transpose()? })?;
+fn run_check(client: &Client, args: &CheckArgs) -> Result<u8> {
+    let has_files = !args.files.filename.is_empty();
+    ensure!(has_files || args.namespace.is_none(), "-n applies only to the policies in -f FILE");
+    let manifest = has_files.then(|| read_manifest(args)).transpose()?;
+    let request = serde_json::to_string(&PolicyCheckRequest { manifest })?;
     let result: PolicyCheck =
         serde_json::from_str(&client.send_with_token("POST", "/v1/policy/check", &request)?)?;
     let basis = format!(
@@ -73,25 +78,55 @@ fn run_check(client: &Client, file: Option<&Path>, output: Output) -> Result<u8>
         )
     };
     print_warnings(&result.coverage);
-    Printer::default().print_verdicts(&match output {
+    Printer::default().print_verdicts(&match args.output.output {
         Output::Json => serde_json::to_string_pretty(&result)?,
         Output::Text => text,
     })?;
     Ok(code)
 }
 
-fn read_manifest(path: &Path) -> Result<String> {
-    let input: Box<dyn Read> = if path == Path::new("-") {
-        Box::new(std::io::stdin())
-    } else {
-        Box::new(std::fs::File::open(path)?)
-    };
-    let mut bytes = Vec::new();
-    input.take(MAX_POLICY_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-    ensure!(bytes.len() <= MAX_POLICY_FILE_BYTES, "it has more than {MAX_POLICY_FILE_BYTES} bytes");
-    let decoded = weft_config::text_encoding::decode(&bytes);
-    ensure!(!decoded.malformed, "it is not valid {}", decoded.encoding);
-    Ok(decoded.text)
+/// Returns the objects in the files as one JSON list, without the contents of unrelated objects.
+fn read_manifest(CheckArgs { files, namespace, .. }: &CheckArgs) -> Result<String> {
+    let (mut items, mut other_kinds) = (Vec::new(), BTreeSet::new());
+    let (mut size, mut uses_default_namespace) = (0, false);
+    visit_objects(&files.filename, files.recursive, |mut object| {
+        let kind = object["kind"].as_str().unwrap_or_default().to_owned();
+        if !is_checked_kind(&kind) {
+            other_kinds.insert(kind);
+            return Ok(());
+        }
+        if kind == "NetworkPolicy" {
+            uses_default_namespace |= set_namespace(&mut object, namespace.as_deref())?;
+        }
+        size += object.to_string().len();
+        ensure!(size <= MAX_POLICY_FILE_BYTES, "the policies have more than 1 MiB as JSON");
+        items.push(object);
+        Ok(())
+    })?;
+    if uses_default_namespace {
+        print_stderr(
+            "warning: NetworkPolicies without a namespace were checked in `default`; choose another with -n",
+        );
+    }
+    items.extend(other_kinds.into_iter().map(|kind| json!({"kind": kind})));
+    Ok(json!({"kind": "List", "items": items}).to_string())
+}
+
+/// Gives a policy the namespace of `-n`. Returns true if neither of them names a namespace.
+fn set_namespace(policy: &mut Value, flag: Option<&str>) -> Result<bool> {
+    let metadata = &mut policy["metadata"];
+    ensure!(metadata.is_object(), "a NetworkPolicy has no metadata");
+    let own = &metadata["namespace"];
+    if own.is_null() || own == "" {
+        metadata["namespace"] = flag.unwrap_or(DEFAULT_NAMESPACE).into();
+        return Ok(flag.is_none());
+    }
+    ensure!(
+        flag.is_none_or(|flag| own == flag),
+        "NetworkPolicy {} has the namespace {own}, which differs from -n",
+        metadata["name"]
+    );
+    Ok(false)
 }
 
 fn render_denials(flows: &[DeniedFlow]) -> String {

@@ -113,8 +113,8 @@ pub enum Cmd {
     ApiVip(ApiVipArgs),
     /// Convert MetalLB's custom resources to weft's
     ///
-    /// Reads the output of `kubectl get -o json` from stdin, and prints objects for `kubectl apply`.
-    ImportMetallb,
+    /// Reads YAML or JSON from -f or standard input, and prints objects for `kubectl apply`.
+    ImportMetallb(FileArgs),
     /// Serve the cluster's web UI on localhost
     Ui(UiArgs),
     /// Explain, suggest and check network policies
@@ -270,13 +270,7 @@ pub enum PolicyCmd {
     /// Example: `agent policy check -f shop.yaml`. Needs FLOW_HISTORY=on. Changes nothing.
     ///
     /// Exit code: 0 none is denied, 1 some are denied, 2 unknown.
-    Check {
-        /// A YAML or JSON file with policies, or - for standard input
-        #[arg(short, long, value_name = "FILE")]
-        filename: Option<std::path::PathBuf>,
-        #[command(flatten)]
-        output: OutputArg,
-    },
+    Check(CheckArgs),
     /// Show which policy and rule allow or deny a connection, at its source and its destination
     ///
     /// Example: `agent policy explain shop/front shop/db 5432`

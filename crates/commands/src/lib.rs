@@ -4,6 +4,7 @@
 
 #[allow(missing_docs, reason = "clap would show the comments as help")]
 mod commands;
+pub mod files;
 pub mod help;
 pub mod names;
 #[allow(missing_docs, reason = "clap would show the comments as help")]

@@ -1,6 +1,7 @@
 //! The options of the commands that have many, and the parsers of their values.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use clap::{Args, ValueEnum, value_parser};
 
@@ -97,6 +98,27 @@ impl FlowsArgs {
     pub fn has_filter_flags(&self) -> bool {
         self.namespace.is_some() || self.port.is_some() || !self.verdict.is_empty()
     }
+}
+
+#[derive(Debug, Args)]
+pub struct FileArgs {
+    /// A YAML or JSON file, a directory of them, or - for standard input; can be repeated
+    #[arg(short, long, value_name = "FILE")]
+    pub filename: Vec<PathBuf>,
+    /// Also read the subdirectories of a directory
+    #[arg(short = 'R', long)]
+    pub recursive: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    #[command(flatten)]
+    pub files: FileArgs,
+    /// Namespace of the NetworkPolicies that name none [default: default]
+    #[arg(short, long, value_parser = parse_namespace)]
+    pub namespace: Option<String>,
+    #[command(flatten)]
+    pub output: OutputArg,
 }
 
 #[derive(Debug, Args)]

@@ -28,6 +28,7 @@ mod json_filter;
 mod key;
 mod kubeconfig;
 mod kubernetes_uid;
+pub mod manifest;
 pub mod missing_agents;
 pub mod mounts;
 pub mod node;

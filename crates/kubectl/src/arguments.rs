@@ -29,8 +29,10 @@ pub(crate) struct Invocation {
     pub(crate) node: Option<String>,
     /// The namespace where weft is installed.
     pub(crate) namespace: Option<String>,
-    /// The file of `policy check`, which is on this machine.
-    pub(crate) file: Option<String>,
+    /// The values of `-f`, which are paths on this machine.
+    pub(crate) files: Vec<String>,
+    /// Whether `-R` is given.
+    pub(crate) is_recursive: bool,
     /// The name of the agent's command, or an empty string.
     pub(crate) command: String,
     /// The agent's arguments, including the command.
@@ -56,9 +58,20 @@ impl Invocation {
                 ("flows", "--node") | ("flows" | "trace", "-n" | "--namespace") => {
                     parsed.arguments.push(word.clone());
                 }
-                ("policy", "-f" | "--filename") => {
-                    ensure!(parsed.file.is_none(), "{flag} can be given only once");
-                    parsed.file = Some(take_value());
+                ("policy" | "import-metallb", "-f" | "--filename") => {
+                    parsed.files.push(take_value());
+                }
+                ("policy" | "import-metallb", "-R" | "--recursive") => {
+                    parsed.is_recursive = attached != Some("false");
+                    // `-Rf DIRECTORY` combines two flags.
+                    match attached
+                        .filter(|_| parsed.is_recursive)
+                        .and_then(|rest| rest.strip_prefix('f'))
+                    {
+                        Some("") => parsed.files.push(words.next().cloned().unwrap_or_default()),
+                        Some(path) => parsed.files.push(path.trim_start_matches('=').to_owned()),
+                        None => {}
+                    }
                 }
                 (_, "--node") => parsed.node = Some(require(take_value())?),
                 ("capture" | "policy", "-n" | "--namespace") => {
@@ -111,7 +124,7 @@ impl Invocation {
     /// Returns true if the input can be sent a second time. A pipe may be partly consumed.
     pub(crate) fn can_reread_input(&self) -> bool {
         let is_stored = |path: &String| Path::new(path).is_file() || Path::new(path).is_dir();
-        self.file.iter().all(|path| path != "-" && is_stored(path))
+        self.files.iter().all(|path| path != "-" && is_stored(path))
     }
 
     /// Returns true if the agent's arguments include this flag.

@@ -1,11 +1,10 @@
 //! Runs a command on the right agent, and adds what only the user's machine knows.
 
-use std::fs::File;
-use std::io::{IsTerminal, stdin, stdout};
-use std::path::Path;
+use std::io::{IsTerminal, Write, stdin, stdout};
 use std::process::Stdio;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
+use weft_commands::files::{STDIN, bundle, read_files};
 use weft_commands::names::{Name, POD};
 use weft_commands::{Cmd, EX_USAGE, MAX_FLOW_NODES};
 
@@ -125,18 +124,21 @@ fn follows_flows(invocation: &Invocation, command: Option<&Cmd>) -> bool {
 
 /// Returns the agent's stdin, if the command reads it.
 fn open_input(invocation: &Invocation, command: Option<&Cmd>) -> Result<Option<Stdio>> {
-    Ok(match (invocation.file.as_deref(), command) {
-        (Some("-"), _) => Some(Stdio::inherit()),
-        (Some(path), _) => {
-            ensure!(!Path::new(path).is_dir(), "cannot read the file '{path}': it is a directory");
-            Some(File::open(path).with_context(|| format!("cannot read the file '{path}'"))?.into())
+    Ok(match (&invocation.files[..], command) {
+        ([only], _) if only == STDIN => Some(Stdio::inherit()),
+        (paths @ [_, ..], _) => {
+            let bytes = bundle(&read_files(paths, invocation.is_recursive)?);
+            let (reader, mut writer) = std::io::pipe()?;
+            // If the agent exits before it has read everything, it reports why.
+            std::thread::spawn(move || writer.write_all(&bytes));
+            Some(reader.into())
         }
-        (None, Some(Cmd::ImportMetallb)) => {
+        ([], Some(Cmd::ImportMetallb(_))) => {
             ensure!(!stdin().is_terminal(), "pipe MetalLB's objects into this command; see --help");
             Some(Stdio::inherit())
         }
         // No signal reaches the pod, so the end of this pipe is what stops the command.
-        (None, _) if follows_flows(invocation, command) => Some(Stdio::piped()),
+        ([], _) if follows_flows(invocation, command) => Some(Stdio::piped()),
         _ => None,
     })
 }
@@ -196,7 +198,7 @@ fn find_captured_node(invocation: &Invocation, command: Option<&Cmd>) -> Result<
 /// Returns the flags that the plugin adds to the agent's arguments.
 fn implied_flags(invocation: &Invocation, command: Option<&Cmd>, agents: &Agents) -> Vec<String> {
     let mut flags = Vec::new();
-    if invocation.file.is_some() {
+    if !invocation.files.is_empty() {
         flags.extend(["-f", "-"].map(str::to_owned));
     }
     if let Some(namespace) = &invocation.workload_namespace {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use weft_host::text::sanitize;
+use weft_kube::manifest::{is_checked_kind, parse_manifest};
 use weft_policy::explain::Preview;
 use weft_policy::state::Direction;
 use weft_proto::Family;
@@ -21,8 +21,8 @@ pub fn check(
     mut preview: Preview,
     manifest: Option<&str>,
 ) -> Result<PolicyCheck, String> {
-    let (policies, has_other_objects) =
-        manifest.map(parse_manifest).transpose()?.unwrap_or_default();
+    let Manifest { policies, namespaces: namespace_objects, has_other_objects } =
+        manifest.map(Manifest::parse).transpose()?.unwrap_or_default();
     let flows = Vec::from_iter(history.working_flows().map(|(key, record)| {
         (key, record, history.is_certainly_denied_now(&mut preview, key, record))
     }));
@@ -35,6 +35,10 @@ pub fn check(
             .filter(|_| it["kind"] == "NetworkPolicy")
             .map(str::to_owned)
     }));
+    for object in namespace_objects {
+        // The policies of any namespace can depend on its labels.
+        namespaces.extend(preview.add_namespace(object)?.then_some(None));
+    }
     let is_relevant =
         |it: &str| namespaces.contains(&None) || namespaces.contains(&Some(it.to_owned()));
     let (mut doubts, mut warnings) = (BTreeSet::new(), BTreeSet::new());
@@ -111,32 +115,30 @@ fn with_arbitrary_peer(key: &FlowKey, record: &Record) -> Record {
     record
 }
 
-/// Returns the network policies in a manifest, and whether it has other objects too.
-fn parse_manifest(text: &str) -> Result<(Vec<Value>, bool), String> {
-    if text.len() > MAX_POLICY_FILE_BYTES {
-        return Err(format!("the file has more than {MAX_POLICY_FILE_BYTES} bytes"));
+/// The objects of a manifest that matter for the check.
+#[derive(Default)]
+struct Manifest {
+    policies: Vec<Value>,
+    namespaces: Vec<Value>,
+    has_other_objects: bool,
+}
+
+impl Manifest {
+    fn parse(text: &str) -> Result<Self, String> {
+        if text.len() > MAX_POLICY_FILE_BYTES {
+            return Err(format!("the policies have more than {MAX_POLICY_FILE_BYTES} bytes"));
+        }
+        let mut manifest = Self::default();
+        for object in parse_manifest(text)? {
+            match object["kind"].as_str() {
+                Some("Namespace") => manifest.namespaces.push(object),
+                Some(kind) if !is_checked_kind(kind) => manifest.has_other_objects = true,
+                _ => manifest.policies.push(object),
+            }
+        }
+        if manifest.policies.is_empty() {
+            return Err("the input has no NetworkPolicy or ClusterNetworkPolicy".to_owned());
+        }
+        Ok(manifest)
     }
-    let documents: Vec<Value> = serde_saphyr::from_multiple(text).map_err(|error| {
-        format!(
-            "invalid YAML: {}",
-            sanitize(
-                error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")
-            )
-        )
-    })?;
-    let objects =
-        documents.into_iter().flat_map(|mut it| match it.get_mut("items").map(Value::take) {
-            Some(Value::Array(items)) => items,
-            _ => vec![it],
-        });
-    // This keeps other kinds of network policy and objects without a kind, so that they get an error.
-    let is_policy = |it: &Value| {
-        it["kind"].as_str().is_none_or(|kind| kind.to_ascii_lowercase().contains("networkpolic"))
-    };
-    let (policies, others): (Vec<_>, Vec<_>) =
-        objects.filter(|it| !it.is_null()).partition(is_policy);
-    if policies.is_empty() {
-        return Err("the file has no NetworkPolicy or ClusterNetworkPolicy".to_owned());
-    }
-    Ok((policies, !others.is_empty()))
 }

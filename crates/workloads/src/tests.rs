@@ -220,9 +220,30 @@ fn manifests_are_read_as_kubectl_reads_them_or_rejected() {
         Ok(1)
     );
     assert_eq!(run(&format!("kind: List\nitems: [{POLICY}]")), Ok(1));
+    let json = policy(&json!({})).to_string();
+    let typed_list = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicyList",
+        "items": [{"metadata": {"name": "p", "namespace": "shop"}, "spec": {}}]});
+    let new_namespace = "{kind: Namespace, metadata: {name: new}}";
+    for text in [
+        format!("\u{feff}{json}\n{json}{json}"),
+        typed_list.to_string(),
+        format!("kind: List\nitems: [{typed_list}, {{kind: List, items: null}}]"),
+        format!("kind: Service\nmetadata: {{labels: {{a: b, a: c}}}}\n---\n{POLICY}"),
+        format!("kind: ConfigMap\ndata: [&a x{}]\n---\n{POLICY}", ", *a".repeat(120)),
+        format!("{}{POLICY}", "kind: Service\n---\n".repeat(2000)),
+        format!("{new_namespace}\n---\n{}\n---\n{POLICY}", POLICY.replace("shop", "new")),
+    ] {
+        assert_eq!(run(&text), Ok(1), "{text}");
+    }
+    let long_aliases = format!("[&a {}{}]", "x".repeat(100_000), ", *a".repeat(1000));
+    let nested_aliases = (1..30).map(|n| format!("a{n}: &a{n} [*a{0}, *a{0}]\n", n - 1));
     for (text, error) in [
+        (long_aliases, "invalid YAML"),
+        (format!("a0: &a0 x\n{}", String::from_iter(nested_aliases)), "invalid YAML"),
+        ("{\"a\":".repeat(100_000), "invalid YAML"),
         (String::new(), "has no NetworkPolicy"),
-        ("text".to_owned(), "does not enforce"),
+        ("text".to_owned(), "not a Kubernetes object"),
+        ("a: b".to_owned(), "does not enforce"),
         ("[".repeat(100_000), "invalid YAML"),
         ("- ".repeat(100_000), "invalid YAML"),
         (POLICY.replace("shop", "shpo"), "existing namespace"),

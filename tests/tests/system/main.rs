@@ -45,6 +45,7 @@ mod lab;
 mod layers;
 mod load_balancer;
 mod manifest;
+mod manifest_files;
 mod missing_agents;
 mod monitoring;
 mod moved_machines;

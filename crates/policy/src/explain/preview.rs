@@ -6,10 +6,13 @@ use serde_json::Value;
 
 use super::evaluate::AssumedNames;
 use crate::objects::network::Peer;
-use crate::objects::{ClusterPolicy, Namespace, NetworkPolicy, Pod};
+use crate::objects::{ClusterPolicy, Labels, Namespace, NetworkPolicy, Pod};
 use crate::state::Direction;
 use crate::verdict::Flow;
 use crate::world::{Change, World};
+
+/// The API server gives every namespace this label.
+const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// A copy of the cluster's policies, namespaces and nodes. It enforces audited policies too.
 #[derive(Debug)]
@@ -47,6 +50,21 @@ impl Preview {
     pub fn policy_names(&self, namespace: &str) -> Vec<String> {
         let namespace = self.world.known.namespaces.get(namespace);
         namespace.iter().flat_map(|it| it.policies.keys()).map(ToString::to_string).collect()
+    }
+
+    /// Creates a namespace, or adds labels to it. Returns true if an existing namespace has changed.
+    pub fn add_namespace(&mut self, object: Value) -> Result<bool, String> {
+        let Namespace { name, labels } =
+            serde_json::from_value(object).map_err(|error| format!("Namespace: {error}"))?;
+        let old = self.world.known.namespace_labels(&name);
+        let pairs = old.into_iter().flat_map(Labels::iter).chain(labels.iter());
+        let labels: Labels = pairs
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .chain([(NAMESPACE_NAME_LABEL.to_owned(), name.to_string())])
+            .collect();
+        let has_changed = old.is_some_and(|old| *old != labels);
+        self.world.apply(Change::Namespace(Namespace { name, labels }));
+        Ok(has_changed)
     }
 
     /// Adds or replaces a policy. Returns why its verdicts are unreliable, if they are. Fails if weft

@@ -57,6 +57,15 @@ fn files_and_stdin_reach_the_agent() -> Result {
     cluster.set("input", "objects")?;
     let output = cluster.command("policy check -f input")?.current_dir(&cluster.0).output()?;
     assert_eq!(output.stdout, b"objects");
+    std::fs::create_dir_all(cluster.0.join("base/deep"))?;
+    cluster.set("base/deep/a.yaml", "policy")?;
+    for line in ["policy check -f input -Rf base", "import-metallb -f input,base --recursive"] {
+        let output = cluster.command(line)?.current_dir(&cluster.0).output()?;
+        assert_eq!(
+            output.stdout,
+            b"\0weft-files\0input\x007\0objectsbase/deep/a.yaml\x006\0policy"
+        );
+    }
     let input = std::fs::File::open(cluster.0.join("input"))?;
     assert_eq!(cluster.command("import-metallb")?.stdin(input).output()?.stdout, b"objects");
     Ok(())
