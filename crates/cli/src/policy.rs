@@ -69,12 +69,15 @@ fn run_check(client: &Client, args: &CheckArgs) -> Result<u8> {
                 render_denials(&result.denied)
             ),
         )
-    } else if result.coverage.complete && result.checked > 0 {
-        (0, format!("OK: the policies deny no flow that is allowed now. Checked {basis}."))
+    } else if result.checked == 0 {
+        (EXIT_UNKNOWN, format!("UNKNOWN: no policy applies to a recorded flow. Checked {basis}."))
+    } else if result.coverage.complete {
+        let policies = if has_files { "the policies" } else { "the policies in audit mode" };
+        (0, format!("OK: {policies} deny no flow that is allowed now. Checked {basis}."))
     } else {
         (
             EXIT_UNKNOWN,
-            format!("UNKNOWN: no denial was found, but the data is incomplete. Checked {basis}."),
+            format!("UNKNOWN: no denial was found, but the check is incomplete. Checked {basis}."),
         )
     };
     print_warnings(&result.coverage);

@@ -150,6 +150,18 @@ fn check_and_audit_mode_predict_what_enforcement_denies() -> Result {
         "{denied:?}"
     );
 
+    let file = lab.cluster.directory().join("strict.json");
+    let mut portable = policy.clone();
+    portable["metadata"] = json!({"name": "strict"});
+    lab.api.put(&objects::namespace("default", &[]))?;
+    std::fs::write(&file, portable.to_string())?;
+    for (flags, code, text) in [("-n shop", 1, "DENIED"), ("", 2, "default/strict selects no pod")]
+    {
+        let command = format!("policy check -f {} {flags}", file.display());
+        wait_for_output(lab.cluster.node(1), command.trim_end(), code, &[text])?;
+    }
+    wait_for_output(lab.cluster.node(1), "policy check", 2, &["UNKNOWN", "-f FILE"])?;
+
     lab.api.put(&policy)?;
     assert_matrix(&mut lab, |_| true)?;
     ensure!(check(&lab, None)? == denied);
@@ -266,5 +278,9 @@ fn costs_with_fifty_thousand_connections() -> Result {
             lab.cluster.node(1).agent()?.peak_kib()
         );
     }
-    wait_for_output(labs[1].cluster.node(1), "policy check", 0, &["Checked 4000 flows"])
+    let file = labs[1].cluster.directory().join("allow.json");
+    let spec = json!({"podSelector": {}, "ingress": [{}]});
+    std::fs::write(&file, objects::network_policy("shop", "allow", spec).to_string())?;
+    let command = format!("policy check -f {}", file.display());
+    wait_for_output(labs[1].cluster.node(1), &command, 0, &["Checked 4000 flows"])
 }

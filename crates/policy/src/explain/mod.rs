@@ -12,7 +12,7 @@ use serde::Serialize;
 
 pub use evaluate::AssumedNames;
 pub use nearest::NearestRule;
-pub use preview::Preview;
+pub use preview::{PolicyScope, Preview};
 pub use query::{Endpoint, ExplainQuery, ParseEndpointError, ParsePortError, PortSpec};
 
 use crate::objects::{PodRef, PolicyRef};

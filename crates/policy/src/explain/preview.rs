@@ -6,13 +6,55 @@ use serde_json::Value;
 
 use super::evaluate::AssumedNames;
 use crate::objects::network::Peer;
-use crate::objects::{ClusterPolicy, Labels, Namespace, NetworkPolicy, Pod};
+use crate::objects::selector::Selector;
+use crate::objects::{ClusterPolicy, Labels, Namespace, NetworkPolicy, Pod, PolicyRef};
 use crate::state::Direction;
 use crate::verdict::Flow;
 use crate::world::{Change, World};
 
 /// The API server gives every namespace this label.
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
+
+/// The pods and directions to which a policy applies.
+#[derive(Debug, Clone)]
+pub struct PolicyScope {
+    /// The policy.
+    pub id: PolicyRef,
+    /// The directions in which it can deny connections.
+    pub directions: Vec<Direction>,
+    /// Why its verdicts are unreliable, if they are.
+    pub caveat: Option<String>,
+    /// `None` for the policy's own namespace.
+    namespaces: Option<Selector>,
+    pods: Selector,
+}
+
+impl PolicyScope {
+    fn of_network_policy(policy: &NetworkPolicy) -> Self {
+        Self {
+            id: policy.id.clone(),
+            directions: list_directions(policy.ingress.is_some(), policy.egress.is_some()),
+            caveat: None,
+            namespaces: None,
+            pods: policy.subject.clone(),
+        }
+    }
+
+    fn of_cluster_policy(policy: &ClusterPolicy, caveat: Option<String>) -> Self {
+        Self {
+            id: policy.id.clone(),
+            directions: list_directions(!policy.ingress.is_empty(), !policy.egress.is_empty()),
+            caveat,
+            namespaces: Some(policy.namespaces.clone()),
+            pods: policy.pods.clone(),
+        }
+    }
+}
+
+fn list_directions(has_ingress: bool, has_egress: bool) -> Vec<Direction> {
+    let ingress = has_ingress.then_some(Direction::Ingress);
+    ingress.into_iter().chain(has_egress.then_some(Direction::Egress)).collect()
+}
 
 /// A copy of the cluster's policies, namespaces and nodes. It enforces audited policies too.
 #[derive(Debug)]
@@ -52,6 +94,26 @@ impl Preview {
         namespace.iter().flat_map(|it| it.policies.keys()).map(ToString::to_string).collect()
     }
 
+    /// Returns the NetworkPolicies in the namespaces that are in audit mode.
+    pub fn audited_policies(&self) -> Vec<PolicyScope> {
+        let known = &self.world.known.namespaces;
+        let namespaces = self.audited_namespaces.iter().filter_map(|name| known.get(name.as_str()));
+        let policies = namespaces.flat_map(|namespace| namespace.policies.values());
+        policies.map(PolicyScope::of_network_policy).collect()
+    }
+
+    /// Returns true if a policy applies to a pod.
+    pub fn selects(&self, scope: &PolicyScope, pod: &Pod) -> bool {
+        let is_in_namespace = match &scope.namespaces {
+            None => scope.id.namespace == pod.key.namespace,
+            Some(selector) => {
+                let labels = self.world.known.namespace_labels(&pod.key.namespace);
+                labels.is_some_and(|labels| selector.matches(labels))
+            }
+        };
+        is_in_namespace && scope.pods.matches(&pod.labels)
+    }
+
     /// Creates a namespace, or adds labels to it. Returns true if an existing namespace has changed.
     pub fn add_namespace(&mut self, object: Value) -> Result<bool, String> {
         let Namespace { name, labels } =
@@ -67,14 +129,13 @@ impl Preview {
         Ok(has_changed)
     }
 
-    /// Adds or replaces a policy. Returns why its verdicts are unreliable, if they are. Fails if weft
-    /// would not enforce it as written.
-    pub fn add_policy(&mut self, object: Value) -> Result<Option<String>, String> {
+    /// Adds or replaces a policy. Fails if weft would not enforce it as written.
+    pub fn add_policy(&mut self, object: Value) -> Result<PolicyScope, String> {
         let field = |pointer| {
             object.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
         };
         let [version, kind, namespace] = ["/apiVersion", "/kind", "/metadata/namespace"].map(field);
-        let (change, problems, caveat) = match (version.split('/').next(), kind.as_str()) {
+        let (change, problems, scope) = match (version.split('/').next(), kind.as_str()) {
             (Some("networking.k8s.io"), "NetworkPolicy") => {
                 let policy: NetworkPolicy =
                     serde_json::from_value(object).map_err(|it| it.to_string())?;
@@ -84,7 +145,8 @@ impl Preview {
                         policy.id.name
                     ));
                 }
-                (Change::Policy(policy.clone()), policy.problems, None)
+                let scope = PolicyScope::of_network_policy(&policy);
+                (Change::Policy(policy.clone()), policy.problems, scope)
             }
             (Some("policy.networking.k8s.io"), "ClusterNetworkPolicy") => {
                 let policy: ClusterPolicy =
@@ -98,7 +160,8 @@ impl Preview {
                         policy.id
                     )
                 });
-                (Change::ClusterPolicy(policy.clone()), policy.problems, caveat)
+                let scope = PolicyScope::of_cluster_policy(&policy, caveat);
+                (Change::ClusterPolicy(policy.clone()), policy.problems, scope)
             }
             _ => {
                 return Err(format!(
@@ -110,7 +173,7 @@ impl Preview {
             return Err(problem.to_string());
         }
         self.world.apply(change);
-        Ok(caveat)
+        Ok(scope)
     }
 
     /// Returns why one direction denies a connection between two addresses, if it does. `pods` have

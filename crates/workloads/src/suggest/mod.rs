@@ -15,8 +15,9 @@ use weft_proto::api::workloads::PolicySuggestion;
 
 use self::selector::{Requirement, Selector, choose_selector};
 use self::yaml::{PolicyPeer, Ports, Rules, render_policy};
-use crate::check::check;
+use crate::check::{Checker, Manifest};
 use crate::cluster::ClusterHistory;
+use crate::history::RETENTION_MS;
 use crate::identity::{Labels, Workload};
 use crate::record::{FlowKey, Peer};
 
@@ -68,18 +69,18 @@ pub fn suggest(
         ));
     }
     let yaml = Vec::from_iter(policies.into_values()).join("---\n");
-    let mut result = check(history, preview, Some(&yaml))?;
-    for flow in result.denied {
-        let subject = if flow.direction == "ingress" { &flow.to } else { &flow.from };
-        if subject.starts_with(&format!("{namespace}/")) {
-            builder.warnings.insert(format!(
-                "{} -> {} ({}) was seen, but these policies cannot allow it",
-                flow.from, flow.to, flow.port
-            ));
-        }
+    let mut checker = Checker::new(history, preview);
+    checker.add_manifest(Manifest::parse(&yaml)?)?;
+    for flow in checker.evaluate_flows() {
+        builder.warnings.insert(format!(
+            "{} -> {} ({}) was seen, but these policies cannot allow it",
+            flow.from, flow.to, flow.port
+        ));
     }
-    result.coverage.warnings.extend(builder.warnings);
-    Ok(PolicySuggestion { coverage: result.coverage, yaml })
+    // What the check cannot decide does not make the history incomplete.
+    let mut coverage = history.coverage(RETENTION_MS, |name| name == namespace);
+    coverage.warnings.extend(checker.warnings.into_iter().chain(builder.warnings));
+    Ok(PolicySuggestion { coverage, yaml })
 }
 
 struct Builder<'a> {

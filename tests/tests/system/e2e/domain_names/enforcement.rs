@@ -199,7 +199,7 @@ fn only_trusted_servers_can_allow_an_address() -> Result {
 fn flows_the_map_and_policy_check_use_each_pods_own_name() -> Result {
     let lab = Lab::start(&[("FLOW_HISTORY", "on")])?;
     let node = lab.inner.cluster.node(2);
-    wait_for_output(node, "policy check", 0, &["OK"])?;
+    wait_for_output(node, "policy suggest shop", 0, &["NetworkPolicy"])?;
     wait_until("n1 to know the DNS pod", WAIT_TIMEOUT, || {
         Ok(lab
             .inner

@@ -1,3 +1,5 @@
+mod checks;
+
 use std::net::IpAddr;
 
 use rand::prelude::*;
@@ -334,6 +336,6 @@ fn a_stored_history_keeps_its_meaning() {
     let mut current = History::default();
     current.update(&flows, &resolver, NOW_MS);
     let stored: (History, Directory) =
-        serde_json::from_str(include_str!("../fixtures/history.json")).unwrap();
+        serde_json::from_str(include_str!("../../fixtures/history.json")).unwrap();
     assert_eq!(json!(stored), json!((current, resolver.local)));
 }

@@ -1,0 +1,80 @@
+//! `policy check` gives an all-clear only for what it has evaluated.
+
+use weft_proto::api::workloads::PolicyCheck;
+
+use super::*;
+
+fn has_warning(warnings: &[String], part: &str) -> bool {
+    warnings.iter().any(|warning| warning.contains(part))
+}
+
+fn run_check(history: &ClusterHistory, objects: &[Value]) -> PolicyCheck {
+    check(history, preview(), Some(&json!({"items": objects}).to_string())).unwrap()
+}
+
+fn web_and_db() -> Resolver {
+    resolver(&["app=web", "app=db"].map(|labels| identity("p", labels)))
+}
+
+#[test]
+fn only_the_flows_to_which_a_policy_applies_count_as_checked() {
+    let flows =
+        [connection(pod_ip(0), pod_ip(1), 80), connection(pod_ip(0), [192, 0, 2, 1].into(), 80)];
+    let history = record(&web_and_db(), &flows);
+    let allow = |app: &str| {
+        let mut object =
+            policy(&json!({"podSelector": {"matchLabels": {"app": app}}, "ingress": [{}]}));
+        object["metadata"]["name"] = json!(app);
+        object
+    };
+    for (apps, checked, is_complete, warning) in [
+        (&["db"][..], 1, true, None),
+        (&["web"], 0, false, Some("apply to no recorded flow")),
+        (&["db", "web"], 1, true, Some("shop/web applies to no recorded flow")),
+        (&["db", "bd"], 1, false, Some("shop/bd selects no pod")),
+    ] {
+        let result = run_check(&history, &Vec::from_iter(apps.iter().copied().map(allow)));
+        assert_eq!((result.checked, result.coverage.complete), (checked, is_complete), "{apps:?}");
+        let warnings = result.coverage.warnings;
+        assert!(
+            warning.map_or(warnings.is_empty(), |part| has_warning(&warnings, part)),
+            "{warnings:?}"
+        );
+    }
+    assert_eq!(check(&history, preview(), None).unwrap().checked, 0);
+}
+
+#[test]
+fn a_namespace_in_the_input_adds_its_labels() {
+    let history = record(&web_and_db(), &[connection(pod_ip(0), pod_ip(1), 80)]);
+    let from_team = policy(
+        &json!({"ingress": [{"from": [{"namespaceSelector": {"matchLabels": {"team": "a"}}}]}]}),
+    );
+    let namespace =
+        json!({"kind": "Namespace", "metadata": {"name": "shop", "labels": {"team": "a"}}});
+    let objects = [from_team, namespace];
+    assert_eq!([1, 2].map(|count| run_check(&history, &objects[..count]).denied.len()), [1, 0]);
+}
+
+fn domain_policy(name: &str) -> Value {
+    let egress = json!([
+        {"action": "Accept", "to": [{"domainNames": [name]}]},
+        {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]},
+    ]);
+    json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy",
+        "metadata": {"name": "names"},
+        "spec": {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": egress}})
+}
+
+#[test]
+fn a_name_with_many_addresses_does_not_make_a_suggestion_incomplete() {
+    let mut flows =
+        Vec::from_iter((0..20).map(|host| connection(pod_ip(0), [192, 0, 2, host].into(), 443)));
+    for flow in &mut flows {
+        flow.set_dns_name(Some("s3.example.com".to_owned()));
+    }
+    let (history, mut enforced) = (record(&web_and_db(), &flows), preview());
+    enforced.add_policy(domain_policy("s3.example.com")).unwrap();
+    assert!(suggest(&history, enforced, "shop").unwrap().coverage.complete);
+    assert!(!run_check(&history, &[domain_policy("s3.example.com")]).coverage.complete);
+}
