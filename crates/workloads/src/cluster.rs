@@ -91,6 +91,8 @@ impl ClusterHistory {
 
     /// Call this after all nodes have been added.
     pub fn finish(mut self) -> Self {
+        self.identities.values_mut().for_each(Identity::refine);
+        self.adopt_ownerless_identities();
         let successors = self.find_successors();
         let current = |id| successors.get(&id).copied().unwrap_or(id);
         for (mut key, record) in std::mem::take(&mut self.records) {
@@ -118,6 +120,25 @@ impl ClusterHistory {
         self
     }
 
+    /// Moves each past identity without an owner to the workload of a running pod with the same labels.
+    /// It is that pod before it was adopted, or as an agent without knowledge of owners saw it.
+    fn adopt_ownerless_identities(&mut self) {
+        let running = self.replicas.keys().filter_map(|id| self.identities.get(id));
+        let owned = running
+            .filter(|identity| identity.workload.kind != "Pod" && !identity.labels.is_empty());
+        let workloads = BTreeMap::from_iter(owned.map(|Identity { workload, labels, .. }| {
+            ((workload.namespace.clone(), labels.clone()), workload.clone())
+        }));
+        for (id, Identity { workload, labels, .. }) in &mut self.identities {
+            if workload.kind == "Pod"
+                && !self.replicas.contains_key(id)
+                && let Some(owner) = workloads.get(&(workload.namespace.clone(), labels.clone()))
+            {
+                workload.clone_from(owner);
+            }
+        }
+    }
+
     /// Maps the identities from earlier versions of a pod template to that of its newest version, whose
     /// pods will make the same connections.
     fn find_successors(&self) -> BTreeMap<IdentityId, IdentityId> {
@@ -126,9 +147,8 @@ impl ClusterHistory {
             let latest = last_seen_ms.entry(key.subject).or_default();
             *latest = record.activity.latest_ms().max(*latest);
         }
-        let templated = self.identities.iter().filter(|(_, it)| {
-            ["Deployment", "DaemonSet", "CronJob"].contains(&it.workload.kind.as_str())
-        });
+        let templated =
+            self.identities.iter().filter(|(_, identity)| identity.workload.has_template());
         let by_age = BTreeSet::from_iter(templated.map(|(id, it)| {
             (self.replicas.contains_key(id), last_seen_ms.get(id), *id, &it.workload)
         }));

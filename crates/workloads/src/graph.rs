@@ -9,7 +9,8 @@ use weft_proto::api::workloads::{Edge, Verdict, Vertex, WorkloadGraph};
 
 use crate::cluster::ClusterHistory;
 use crate::history::HOUR_MS;
-use crate::identity::{GENERATED_VALUE, Workload};
+use crate::identity::Workload;
+use crate::identity::labels::GENERATED_VALUE;
 use crate::record::{Activity, Peer};
 
 /// The activity of an edge, as its client and its server have recorded it.

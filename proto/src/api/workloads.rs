@@ -27,7 +27,7 @@ pub struct WorkloadGraph {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Vertex {
-    /// `Deployment`, `StatefulSet`, `DaemonSet`, `CronJob`, `Job` or `Pod`. For other peers: `Node`,
+    /// `Deployment`, `CronJob`, `Pod`, or the kind of the pods' owner. For other peers: `Node`,
     /// `External` (outside the cluster) or `Unknown` (a pod that could not be identified).
     pub kind: String,
     /// Empty unless this is a workload.

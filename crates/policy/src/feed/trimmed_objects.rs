@@ -3,7 +3,9 @@
 
 use serde_json::{Map, Value};
 
-use crate::objects::{ClusterPolicy, MIRROR_ANNOTATION, Namespace, NetworkPolicy, Node, Pod};
+use crate::objects::{
+    ClusterPolicy, MIRROR_ANNOTATION, Namespace, NetworkPolicy, Node, Owner, Pod,
+};
 
 /// An object type whose JSON can be trimmed.
 pub(super) trait Trim {
@@ -59,6 +61,18 @@ impl Trim for Pod {
                 object([trim_member(&pod["metadata"], "annotations", &[MIRROR_ANNOTATION])])
         {
             meta.extend(one);
+        }
+        let restart_policy = &pod["spec"]["restartPolicy"];
+        if let Some(owner) = Owner::find(&pod["metadata"]["ownerReferences"], restart_policy) {
+            if let Some((_, Value::Object(meta))) = &mut meta {
+                let references = serde_json::json!([{ "kind": owner.kind, "name": owner.name }]);
+                meta.insert("ownerReferences".to_owned(), references);
+            }
+            if let Some((_, Value::Object(spec))) = &mut spec
+                && owner.is_run
+            {
+                spec.insert("restartPolicy".to_owned(), restart_policy.clone());
+            }
         }
         object([meta, spec, trim_member(pod, "status", &["phase", "podIP", "podIPs"])])
     }
@@ -163,6 +177,17 @@ mod tests {
         assert_trim_is_lossless::<Pod>(&pod);
         let text = Pod::trim(&pod).to_string();
         assert!(text.len() < 400 && !text.contains("annotations"), "{} bytes: {text}", text.len());
+        let mut owned = pod.clone();
+        owned["metadata"]["ownerReferences"] = json!([
+            { "kind": "ConfigMap", "name": "settings" },
+            { "kind": "Workflow", "name": "etl", "uid": "5f2c", "controller": true },
+        ]);
+        owned["spec"]["restartPolicy"] = json!("Never");
+        assert_trim_is_lossless::<Pod>(&owned);
+        assert_eq!(
+            Pod::trim(&owned)["metadata"]["ownerReferences"],
+            json!([{ "kind": "Workflow", "name": "etl" }])
+        );
         let mut mirror = pod;
         mirror["metadata"]["annotations"][MIRROR_ANNOTATION] = json!("5f2c");
         assert_trim_is_lossless::<Pod>(&mirror);

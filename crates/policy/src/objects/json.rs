@@ -25,6 +25,7 @@ pub(super) struct Meta {
     pub(super) labels: BTreeMap<String, String>,
     pub(super) creation_timestamp: Option<String>,
     pub(super) deletion_timestamp: Option<String>,
+    pub(super) owner_references: Value,
     #[serde(deserialize_with = "null_default")]
     pub(super) annotations: Annotations,
 }

@@ -4,8 +4,10 @@ use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 
 use super::json::{Meta, null_default};
+use super::owner::Owner;
 use super::text::{Interner, Labels, Text};
 use crate::state::Protocol;
 
@@ -78,6 +80,8 @@ pub struct Pod {
     pub static_uid: Option<Text>,
     /// `metadata.labels`.
     pub labels: Labels,
+    /// From `metadata.ownerReferences`. Only the flow history needs it.
+    pub owner: Option<Box<Owner>>,
     /// `spec.nodeName`, once bound.
     pub node: Option<Text>,
     /// `spec.hostNetwork`.
@@ -106,6 +110,10 @@ impl Pod {
         self.labels.intern(interner);
         if let Some(node) = &mut self.node {
             interner.intern(node);
+        }
+        if let Some(owner) = &mut self.owner {
+            interner.intern(&mut owner.kind);
+            interner.intern(&mut owner.name);
         }
         for port in &mut self.ports {
             interner.intern(&mut port.name);
@@ -142,6 +150,7 @@ struct Raw {
 struct Spec {
     node_name: Option<String>,
     host_network: Option<bool>,
+    restart_policy: Value,
     #[serde(deserialize_with = "null_default")]
     containers: Vec<Container>,
     #[serde(deserialize_with = "null_default")]
@@ -207,6 +216,7 @@ impl<'de> Deserialize<'de> for Pod {
             uid: metadata.uid.unwrap_or_default().into(),
             static_uid: metadata.annotations.mirror.map(Into::into),
             labels: metadata.labels.into_iter().collect(),
+            owner: Owner::find(&metadata.owner_references, &spec.restart_policy).map(Box::new),
             node: spec.node_name.filter(|name| !name.is_empty()).map(Into::into),
             host_network: spec.host_network.unwrap_or(false),
             ports: ports.into(),

@@ -16,7 +16,8 @@ pub(crate) use self::manifest::Manifest;
 use self::manifest::compares_label;
 use crate::cluster::ClusterHistory;
 use crate::history::RETENTION_MS;
-use crate::identity::{GENERATED_LABELS, IdentityId};
+use crate::identity::IdentityId;
+use crate::identity::labels::GENERATED_LABELS;
 use crate::record::{FlowKey, Peer, Record};
 
 const MAX_LISTED_KINDS: usize = 10;

@@ -13,7 +13,7 @@ use weft_policy::state::{Direction, Protocol};
 use weft_proto::Family;
 use weft_proto::api::workloads::PolicySuggestion;
 
-use self::selector::{Requirement, Selector, choose_selector};
+use self::selector::{Requirement, Selector, choose_selector, find_differing_label, is_transient};
 use self::yaml::{PolicyPeer, Ports, Rules, render_policy};
 use crate::check::{Checker, Manifest};
 use crate::cluster::ClusterHistory;
@@ -158,16 +158,21 @@ impl<'a> Builder<'a> {
 
     fn selector(&mut self, workload: &'a Workload) -> Selector {
         let choose = || {
-            let neighbors = self
-                .history
-                .identities
-                .values()
-                .filter(|it| it.workload.namespace == workload.namespace);
-            let (selector, others) = choose_selector(
-                workload,
-                &self.common_labels[workload],
-                &Vec::from_iter(neighbors),
+            let (identities, common) =
+                (self.history.identities.values(), &self.common_labels[workload]);
+            let neighbors = Vec::from_iter(
+                identities.filter(|other| other.workload.namespace == workload.namespace),
             );
+            let (selector, others) = choose_selector(workload, common, &neighbors);
+            if let Some(key) = find_differing_label(workload, common, &neighbors) {
+                self.warnings.insert(format!("{workload} combines pods that differ in the label {key}; if they are not replicas, give them different `app` labels"));
+            }
+            for (key, requirement) in &selector {
+                if matches!(requirement, Requirement::Equals(value) if is_transient(workload, key, value))
+                {
+                    self.warnings.insert(format!("the selector of {workload} depends on {key}, which can change with the next pod, run or failover; give its pods a label of their own"));
+                }
+            }
             if !others.is_empty() {
                 self.warnings.insert(format!("the selector of {workload} also matches {}; give its pods a label of their own", join_first(others.iter(), MAX_LISTED_NAMES)));
             } else if !selector.values().any(|it| matches!(it, Requirement::Equals(_))) {

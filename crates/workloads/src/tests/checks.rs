@@ -4,10 +4,6 @@ use weft_proto::api::workloads::PolicyCheck;
 
 use super::*;
 
-fn has_warning(warnings: &[String], part: &str) -> bool {
-    warnings.iter().any(|warning| warning.contains(part))
-}
-
 fn run_check(history: &ClusterHistory, objects: &[Value]) -> PolicyCheck {
     check(history, preview(), Some(&json!({"items": objects}).to_string())).unwrap()
 }

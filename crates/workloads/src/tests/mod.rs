@@ -1,4 +1,5 @@
 mod checks;
+mod owners;
 
 use std::net::IpAddr;
 
@@ -73,6 +74,10 @@ fn preview() -> Preview {
         serde_json::from_value(json!({"metadata": {"name": "shop"}})).unwrap(),
     ));
     Preview::of(&world)
+}
+
+fn has_warning(warnings: &[String], part: &str) -> bool {
+    warnings.iter().any(|warning| warning.contains(part))
 }
 
 fn suggest_for(pods: &[Identity], observations: &[Observation]) -> PolicySuggestion {
