@@ -48,6 +48,7 @@ mod request_stats;
 mod retry_after;
 pub mod service_backends;
 pub mod service_names;
+pub mod service_nat;
 pub mod service_search;
 mod services;
 pub mod timing;

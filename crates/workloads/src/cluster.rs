@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_host::text::format_utc;
+use weft_kube::service_nat::ServiceNat;
 use weft_policy::explain::{AssumedNames, Preview};
 use weft_policy::state::Direction;
 use weft_policy::verdict::Flow;
@@ -29,6 +30,9 @@ pub struct ClusterHistory {
     pub(crate) identities: BTreeMap<IdentityId, Identity>,
     pub(crate) replicas: BTreeMap<IdentityId, u32>,
     pub(crate) records: BTreeMap<FlowKey, Record>,
+    pub(crate) services: ServiceNat,
+    /// Why `services` is empty.
+    services_error: Option<String>,
     /// The shortest time for which a node has recorded.
     observed_ms: Option<u64>,
     /// Why flows are missing now.
@@ -86,6 +90,14 @@ impl ClusterHistory {
                 self.missing
                     .insert(format!("the cluster has more than {MAX_RECORDS} different flows"));
             }
+        }
+    }
+
+    /// Adds what the Services do to connections, or the reason why they cannot be listed.
+    pub fn set_services(&mut self, services: Result<ServiceNat, String>) {
+        match services {
+            Ok(services) => self.services = services,
+            Err(why) => self.services_error = Some(why),
         }
     }
 
@@ -175,6 +187,9 @@ impl ClusterHistory {
             self.losses.iter().filter(|(age, _)| *age <= period_ms).map(|(_, it)| it.clone()),
         );
         warnings.extend(self.has_multicast.then(|| "multicast is not recorded; policies in the namespaces of MULTICAST need rules for it".to_owned()));
+        warnings.extend(self.services_error.iter().map(|why| {
+            format!("the cluster's DNS port and its LoadBalancer IPs are unknown: cannot list Services: {why}")
+        }));
         Coverage { observed_s: self.observed_ms.unwrap_or(0) / 1000, complete, warnings }
     }
 
@@ -257,6 +272,25 @@ impl ClusterHistory {
         self.records
             .iter()
             .filter(|(key, it)| it.activity.has_worked() && !self.is_undelivered(key))
+    }
+
+    /// Returns the address that a pod has dialed for an ingress flow, if DNAT has changed it. Only the
+    /// client's record has it.
+    pub(crate) fn dialed_address(&self, key: &FlowKey) -> Option<IpAddr> {
+        let (Direction::Ingress, Peer::Pod(client)) = (key.direction, key.peer) else {
+            return None;
+        };
+        let peer = Peer::Pod(key.subject);
+        let egress = FlowKey { subject: client, direction: Direction::Egress, peer, ..key.clone() };
+        self.records.get(&egress)?.activity.service
+    }
+
+    /// Returns [`Self::dialed_address`] if it is a LoadBalancer IP, an external IP or a node's. The server
+    /// then sees a node as its client, unless both pods happen to share a node.
+    pub(crate) fn snat_frontend(&self, key: &FlowKey) -> Option<IpAddr> {
+        self.dialed_address(key).filter(|address| {
+            self.services.snat_addresses.contains(address) || self.node_addresses.contains(address)
+        })
     }
 
     /// Returns why the policies in `preview` deny a flow, if they do.

@@ -8,6 +8,7 @@ use weft_api::messages::{Document, WorkloadQuery};
 use weft_cluster::leases::BackendError;
 use weft_host::machine;
 use weft_host::panics::catch_panic;
+use weft_kube::service_nat::ServiceNat;
 use weft_mesh::net::PeerNet;
 use weft_overlay::query::other_nodes;
 use weft_policy::explain::Preview;
@@ -44,7 +45,7 @@ pub(super) async fn respond(ui: &WebUi, query: WorkloadQuery) -> Document {
             .await
         }
         WorkloadQuery::Suggest(namespace) => {
-            let (history, preview) = gather(ui, 0).await?;
+            let (history, preview) = gather_for_policies(ui).await?;
             compute(ui, move || {
                 to_document(
                     &suggest(&history, preview, &namespace).map_err(BackendError::NotFound)?,
@@ -53,7 +54,7 @@ pub(super) async fn respond(ui: &WebUi, query: WorkloadQuery) -> Document {
             .await
         }
         WorkloadQuery::Check(request) => {
-            let (history, preview) = gather(ui, 0).await?;
+            let (history, preview) = gather_for_policies(ui).await?;
             compute(ui, move || {
                 to_document(
                     &check(&history, preview, request.manifest.as_deref())
@@ -86,6 +87,21 @@ async fn compute<T: Send + 'static>(
     let guard = ui.state.computing.clone().lock_owned().await;
     let result = machine::blocking(move || (work(), guard).0).await;
     result.map_err(|it| BackendError::Internal(it.to_string()))?
+}
+
+/// Like [`gather`], but adds what only suggestions and checks need.
+async fn gather_for_policies(ui: &WebUi) -> Result<(ClusterHistory, Preview), BackendError> {
+    let list_services = async {
+        let Some(kube) = &ui.kube else { return Ok(ServiceNat::default()) };
+        let listed = tokio::time::timeout(QUERY_TIMEOUT, kube.service_nat()).await;
+        listed
+            .map_err(|_| "the API server does not respond".to_owned())?
+            .map_err(|why| why.to_string())
+    };
+    let (gathered, services) = tokio::join!(gather(ui, 0), list_services);
+    let (mut history, preview) = gathered?;
+    history.set_services(services);
+    Ok((history, preview))
 }
 
 async fn gather(ui: &WebUi, max_age_s: u8) -> Result<(ClusterHistory, Preview), BackendError> {

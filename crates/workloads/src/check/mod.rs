@@ -3,7 +3,7 @@
 mod manifest;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use weft_host::text::join_first;
 use weft_policy::explain::{PolicyScope, Preview};
@@ -229,6 +229,18 @@ impl<'a> Checker<'a> {
             self.warnings.insert(describe(
                 "is allowed only while the pod runs on the node that it connects to",
             ));
+        }
+        let from_node = |node: &IpAddr| {
+            let sample = [*node, record.sample[1]];
+            let key = FlowKey { peer: Peer::Node(*node), ..key.clone() };
+            find_denial(&key, &Record { sample, ..record.clone() }).is_some()
+        };
+        if let Some(frontend) = history.snat_frontend(key)
+            && history.node_addresses.iter().any(from_node)
+        {
+            self.warnings.insert(describe(&format!(
+                "can be denied when the pods run on different nodes, because SNAT at {frontend} makes the client appear as a node; use the ClusterIP"
+            )));
         }
         None
     }

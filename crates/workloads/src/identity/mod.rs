@@ -70,6 +70,14 @@ impl Identity {
         (*kind, *name) = refine_workload((kind.clone(), name.clone()), &mut self.labels);
     }
 
+    pub(crate) fn port_number(&self, name: &str) -> Option<u16> {
+        self.ports.iter().find(|(known, ..)| known == name).map(|(.., number)| *number)
+    }
+
+    pub(crate) fn has_named_port(&self, number: u16) -> bool {
+        self.ports.iter().any(|(.., known)| *known == number)
+    }
+
     /// Returns a cryptographic hash, so that no pod can choose labels that give it another's ID.
     pub(crate) fn id(&self) -> IdentityId {
         let hash = digest(&SHA256, &self.to_json());

@@ -1,5 +1,6 @@
 //! `agent policy suggest`: writes the NetworkPolicies that allow only a namespace's recorded flows.
 
+mod ports;
 mod selector;
 mod yaml;
 
@@ -8,25 +9,22 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_host::text::join_first;
+use weft_kube::service_nat::DNS_PORT;
 use weft_policy::explain::Preview;
 use weft_policy::state::{Direction, Protocol};
 use weft_proto::Family;
 use weft_proto::api::workloads::PolicySuggestion;
 
+use self::ports::*;
 use self::selector::{Requirement, Selector, choose_selector, find_differing_label, is_transient};
-use self::yaml::{PolicyPeer, Ports, Rules, render_policy};
+use self::yaml::{PolicyPeer, Rules, render_policy};
 use crate::check::{Checker, Manifest};
 use crate::cluster::ClusterHistory;
 use crate::history::RETENTION_MS;
 use crate::identity::{Labels, Workload};
-use crate::record::{FlowKey, Peer};
+use crate::record::{FlowKey, Peer, Record};
 
 const DEFAULT_POLICY: &str = "weft-default-deny-except-dns";
-const DNS_NAMESPACE: &str = "kube-system";
-const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
-const DNS_PORT: u16 = 53;
-/// A client repeats a query over TCP if the answer is large, so DNS always needs both.
-const DNS_PORTS: [(u16, Protocol); 2] = [(DNS_PORT, Protocol::Tcp), (DNS_PORT, Protocol::Udp)];
 const MAX_LISTED_NAMES: usize = 5;
 /// Leaves room for a prefix and a suffix within the 253 characters of an object's name.
 const MAX_WORKLOAD_NAME_LEN: usize = 200;
@@ -37,8 +35,13 @@ pub fn suggest(
     mut preview: Preview,
     namespace: &str,
 ) -> Result<PolicySuggestion, String> {
+    let flows = Vec::from_iter(history.working_flows().filter(|(key, record)| {
+        history.namespace(key) == namespace && !history.is_denied_now(&mut preview, key, record)
+    }));
     let mut builder = Builder {
         history,
+        dns_ports: find_dns_ports(history),
+        ephemeral_ports: EphemeralPorts::of(history, &flows),
         common_labels: history.common_labels(),
         selectors: BTreeMap::new(),
         warnings: BTreeSet::new(),
@@ -51,12 +54,11 @@ pub fn suggest(
             namespace.escape_debug()
         ));
     }
-    for (key, record) in history.working_flows() {
+    for (key, record) in flows {
         if let Some(rules) =
             history.identities.get(&key.subject).and_then(|it| rules.get_mut(&it.workload))
-            && !history.is_denied_now(&mut preview, key, record)
         {
-            builder.allow_flow(key, rules);
+            builder.allow_flow(key, record, rules);
         }
     }
     let policies = builder.render_policies(namespace, &rules);
@@ -85,36 +87,70 @@ pub fn suggest(
 
 struct Builder<'a> {
     history: &'a ClusterHistory,
+    dns_ports: BTreeSet<u16>,
+    ephemeral_ports: EphemeralPorts,
     common_labels: BTreeMap<&'a Workload, Labels>,
     selectors: BTreeMap<&'a Workload, Selector>,
     warnings: BTreeSet<String>,
 }
 
 impl<'a> Builder<'a> {
-    fn allow_flow(&mut self, key: &FlowKey, rules: &mut Rules) {
+    fn allow_flow(&mut self, key: &FlowKey, record: &Record, rules: &mut Rules) {
         let Some(protocol) = key.policy_protocol() else { return };
-        let is_dns = DNS_PORTS.contains(&(key.port, protocol));
-        let server = self.history.identity(key.ends()[1]);
-        let is_cluster_dns =
-            is_dns && server.is_some_and(|it| is_cluster_dns(&it.workload, &it.labels));
-        let peers = match (key.direction, key.peer) {
+        let history = self.history;
+        let is_cluster_query = protocol != Protocol::Sctp
+            && self.dns_ports.contains(&key.port)
+            && history.identity(key.ends()[1]).is_some_and(is_cluster_dns);
+        let mut peers = match (key.direction, key.peer) {
             // The default policy allows it.
-            (Direction::Egress, _) if is_cluster_dns => return,
-            (Direction::Ingress, Peer::Pod(_) | Peer::UnknownPod) if is_cluster_dns => {
+            (Direction::Egress, _) if is_cluster_query => return,
+            (Direction::Ingress, Peer::Pod(_) | Peer::UnknownPod) if is_cluster_query => {
                 vec![PolicyPeer::AllPods]
             }
             _ => self.policy_peers(key),
         };
-        let ports = if is_dns { &DNS_PORTS[..] } else { &[(key.port, protocol)] };
-        for peer in peers {
-            rules.entry(key.direction).or_default().entry(peer).or_default().extend(ports);
+        if let Some(frontend) = history.snat_frontend(key) {
+            peers.extend(history.node_addresses.iter().map(single_host));
+            let [client, server] = key.ends().map(|end| history.name(end));
+            self.warnings.insert(format!(
+                "{server}: the rule for {} also allows the current nodes, and so all clients behind SNAT, because {client} calls it at {frontend}; use the ClusterIP to avoid that",
+                key.format_port()
+            ));
         }
+        let ports = if is_cluster_query {
+            with_both_protocols(&self.dns_ports)
+        } else if key.port == DNS_PORT && protocol != Protocol::Sctp {
+            with_both_protocols(&[DNS_PORT])
+        } else {
+            let (first, last) = self.port_range(key, record);
+            [(first, last, protocol)].into()
+        };
+        for peer in peers {
+            rules.entry(key.direction).or_default().entry(peer).or_default().extend(&ports);
+        }
+    }
+
+    /// Returns the first and last port that a flow needs.
+    fn port_range(&mut self, key: &FlowKey, record: &Record) -> (u16, u16) {
+        if !may_be_ephemeral(self.history, key, record) {
+            return (key.port, key.port);
+        }
+        let (server, protocol) = (self.history.name(key.ends()[1]), &key.protocol);
+        let range = self.ephemeral_ports.dynamic_range(&server, protocol);
+        self.warnings.insert(match range {
+            Some((first, last)) => format!(
+                "{server} has used many ephemeral ports, so its rules allow {first}-{last}/{protocol}; narrow them if you can"
+            ),
+            None => format!(
+                "{server}: {} may be an ephemeral port; if it changes, allow a range with endPort",
+                key.format_port()
+            ),
+        });
+        range.unwrap_or((key.port, key.port))
     }
 
     fn policy_peers(&mut self, key: &FlowKey) -> Vec<PolicyPeer> {
         let history = self.history;
-        let host =
-            |address: &IpAddr| PolicyPeer::IpBlock { cidr: (*address).into(), except: Vec::new() };
         let many = history.records.get(&FlowKey { peer: Peer::ManyExternal, ..key.clone() });
         let (peers, remark) = match key.peer {
             Peer::Pod(_) | Peer::UnknownPod => {
@@ -128,13 +164,14 @@ impl<'a> Builder<'a> {
             Peer::Node(address) | Peer::OwnNode(address) => {
                 let observed = (key.direction == Direction::Egress).then_some(&address);
                 (
-                    history.node_addresses.iter().chain(observed).map(host).collect(),
+                    history.node_addresses.iter().chain(observed).map(single_host).collect(),
                     "lists the current nodes; use their subnet if you plan to add nodes",
                 )
             }
-            Peer::External(address) if !many.is_some_and(|it| it.activity.has_worked()) => {
-                (vec![host(&address)], "lists external addresses; widen them if they can change")
-            }
+            Peer::External(address) if !many.is_some_and(|it| it.activity.has_worked()) => (
+                vec![single_host(&address)],
+                "lists external addresses; widen them if they can change",
+            ),
             Peer::External(_) | Peer::ManyExternal => {
                 let cidr = IpNet::new_assert(
                     if key.is_ipv6 { Family::V6 } else { Family::V4 }.unspecified(),
@@ -209,11 +246,17 @@ impl<'a> Builder<'a> {
                 render_policy(namespace, &name, &self.selector(workload), rules),
             );
         }
+        if !self.history.identities.values().any(is_cluster_dns) {
+            self.warnings.insert(format!(
+                "no pod with {}={} has been seen in {DNS_NAMESPACE}; adapt {DEFAULT_POLICY} to your DNS server",
+                DNS_LABEL.0, DNS_LABEL.1
+            ));
+        }
         let selector =
             [(DNS_LABEL.0.to_owned(), Requirement::Equals(DNS_LABEL.1.to_owned()))].into();
         let dns = [(
             PolicyPeer::Pods { namespace: DNS_NAMESPACE.to_owned(), selector },
-            Ports::from(DNS_PORTS),
+            with_both_protocols(&self.dns_ports),
         )];
         let rules = [(Direction::Egress, dns.into())].into();
         policies.insert(
@@ -224,7 +267,6 @@ impl<'a> Builder<'a> {
     }
 }
 
-fn is_cluster_dns(workload: &Workload, labels: &Labels) -> bool {
-    workload.namespace == DNS_NAMESPACE
-        && labels.get(DNS_LABEL.0).is_some_and(|it| it == DNS_LABEL.1)
+fn single_host(address: &IpAddr) -> PolicyPeer {
+    PolicyPeer::IpBlock { cidr: (*address).into(), except: Vec::new() }
 }

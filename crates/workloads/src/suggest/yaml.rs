@@ -1,11 +1,12 @@
 //! The suggested policies, and their YAML in the field order of the Kubernetes documentation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use serde_json::Value;
-use weft_policy::state::{Direction, Protocol};
+use weft_policy::state::Direction;
 
+use super::ports::Ports;
 use super::selector::{Requirement, Selector};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,8 +15,6 @@ pub(super) enum PolicyPeer {
     AllPods,
     IpBlock { cidr: IpNet, except: Vec<IpNet> },
 }
-
-pub(super) type Ports = BTreeSet<(u16, Protocol)>;
 
 /// The connections that a policy allows.
 pub(super) type Rules = BTreeMap<Direction, BTreeMap<PolicyPeer, Ports>>;
@@ -36,8 +35,9 @@ pub(super) fn render_policy(
             *peers_by_ports.entry(ports).or_default() += &item(&render_peer(peer, namespace));
         }
         let rules = peers_by_ports.iter().map(|(ports, peers)| {
-            let ports = ports.iter().map(|(port, protocol)| {
-                item(&format!("{{protocol: {}, port: {port}}}", protocol.name()))
+            let ports = ports.iter().map(|(first, last, protocol)| {
+                let end = if first == last { String::new() } else { format!(", endPort: {last}") };
+                item(&format!("{{protocol: {}, port: {first}{end}}}", protocol.name()))
             });
             item(&(block(list, peers) + &block("ports", &String::from_iter(ports))))
         });

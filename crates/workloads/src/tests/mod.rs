@@ -1,5 +1,6 @@
 mod checks;
 mod owners;
+mod ports;
 
 use std::net::IpAddr;
 
