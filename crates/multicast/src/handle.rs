@@ -134,6 +134,16 @@ impl Multicast {
         }
     }
 
+    /// Returns the address of each local member, with a group that it has joined.
+    pub fn local_members(&self) -> Vec<(IpAddr, IpAddr)> {
+        let outputs = lock(&self.0.outputs);
+        let groups = outputs.plan.iter().flat_map(|plan| &plan.forwarding);
+        let members = groups.flat_map(|((group, _), targets)| {
+            targets.always.iter().map(move |member| (*member, *group))
+        });
+        members.collect()
+    }
+
     /// Returns what the local pods have sent to groups in the last minute.
     pub fn flows(&self) -> Vec<Flow> {
         lock(&self.0.outputs).flows.clone()

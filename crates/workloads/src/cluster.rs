@@ -21,7 +21,7 @@ const MAX_RECORDS: usize = 65_536;
 /// The flows of the whole cluster.
 #[derive(Debug, Default)]
 pub struct ClusterHistory {
-    /// Whether pods may use multicast, which is not recorded.
+    /// Whether pods may use multicast.
     pub has_multicast: bool,
     pub(crate) now_ms: u64,
     pub(crate) pod_cidrs: Vec<IpNet>,
@@ -30,6 +30,10 @@ pub struct ClusterHistory {
     pub(crate) identities: BTreeMap<IdentityId, Identity>,
     pub(crate) replicas: BTreeMap<IdentityId, u32>,
     pub(crate) records: BTreeMap<FlowKey, Record>,
+    /// The members of each multicast group.
+    members: BTreeMap<IpAddr, BTreeSet<IdentityId>>,
+    /// The nodes whose agents do not record multicast.
+    nodes_without_multicast: Vec<String>,
     pub(crate) services: ServiceNat,
     /// Why `services` is empty.
     services_error: Option<String>,
@@ -73,6 +77,14 @@ impl ClusterHistory {
                 format!("node {node} may have missed flows before {}: {why}", format_utc(at_ms)),
             )
         }));
+        if history.groups.is_none() {
+            self.nodes_without_multicast.push(node.to_owned());
+        }
+        for (id, groups) in history.groups.unwrap_or_default() {
+            for group in groups {
+                self.members.entry(group).or_default().insert(id);
+            }
+        }
         self.identities.extend(history.identities);
         self.overflows.extend(history.overflows.into_keys());
         for (id, count) in history.replicas {
@@ -82,14 +94,7 @@ impl ClusterHistory {
                 .or_insert(count);
         }
         for (key, record) in history.records {
-            if let Some(known) = self.records.get_mut(&key) {
-                known.add(&record);
-            } else if self.records.len() < MAX_RECORDS {
-                self.records.insert(key, record);
-            } else {
-                self.missing
-                    .insert(format!("the cluster has more than {MAX_RECORDS} different flows"));
-            }
+            self.add_record(key, record);
         }
     }
 
@@ -130,6 +135,47 @@ impl ClusterHistory {
         });
         self.records.extend(Vec::from_iter(mirrors));
         self
+    }
+
+    /// Adds an ingress flow from each multicast sender to each current member of its group. `domain_of`
+    /// says which namespaces share their groups. Call this after [`Self::finish`].
+    pub fn add_multicast_deliveries(&mut self, domain_of: impl Fn(&str) -> Option<usize>) {
+        let unrecorded = self.nodes_without_multicast.iter().filter(|_| self.has_multicast);
+        self.missing
+            .extend(unrecorded.map(|node| format!("node {node} does not record multicast")));
+        let domain = |id| domain_of(&self.identities.get(&id)?.workload.namespace);
+        let mut deliveries = Vec::new();
+        for (key, record) in self.working_flows() {
+            let members = key.group().and_then(|group| self.members.get(&group));
+            for &subject in members.into_iter().flatten() {
+                // A pod receives its own datagrams without passing network policy.
+                let is_only_sender =
+                    subject == key.subject && self.replicas.get(&subject) <= Some(&1);
+                if !is_only_sender
+                    && domain(subject) == domain(key.subject)
+                    && deliveries.len() < MAX_RECORDS
+                {
+                    let (direction, peer) = (Direction::Ingress, Peer::Pod(key.subject));
+                    deliveries.push((
+                        FlowKey { subject, direction, peer, ..key.clone() },
+                        record.clone(),
+                    ));
+                }
+            }
+        }
+        for (key, record) in deliveries {
+            self.add_record(key, record);
+        }
+    }
+
+    fn add_record(&mut self, key: FlowKey, record: Record) {
+        if let Some(known) = self.records.get_mut(&key) {
+            known.add(&record);
+        } else if self.records.len() < MAX_RECORDS {
+            self.records.insert(key, record);
+        } else {
+            self.missing.insert(format!("the cluster has more than {MAX_RECORDS} different flows"));
+        }
     }
 
     /// Moves each past identity without an owner to the workload of a running pod with the same labels.
@@ -186,7 +232,6 @@ impl ClusterHistory {
         warnings.extend(
             self.losses.iter().filter(|(age, _)| *age <= period_ms).map(|(_, it)| it.clone()),
         );
-        warnings.extend(self.has_multicast.then(|| "multicast is not recorded; policies in the namespaces of MULTICAST need rules for it".to_owned()));
         warnings.extend(self.services_error.iter().map(|why| {
             format!("the cluster's DNS port and its LoadBalancer IPs are unknown: cannot list Services: {why}")
         }));

@@ -35,6 +35,10 @@ pub fn build(
         .iter()
         .filter(|(_, it)| history.now_ms.saturating_sub(it.activity.latest_ms()) <= HOUR_MS);
     for (key, record) in recent {
+        // Multicast is recorded before network policy, so only its denials are certain.
+        if key.group().is_some() && record.activity.denied_ms == 0 {
+            continue;
+        }
         let ends = key.ends().map(|peer| match peer {
             Peer::External(_) => {
                 Workload { name: history.name_in(record, peer), ..vertex_key(history, peer) }
@@ -43,6 +47,9 @@ pub fn build(
         });
         let edge = edges.entry((ends, &key.protocol, key.port)).or_default();
         match key.direction {
+            Direction::Egress if key.group().is_some() => {
+                edge.egress.add(&Activity { allowed_ms: 0, ..record.activity.clone() });
+            }
             Direction::Egress if history.is_undelivered(key) => edge.egress.add(&Activity {
                 allowed_ms: 0,
                 attempted_ms: record.activity.allowed_ms,
@@ -84,7 +91,10 @@ pub fn build(
             idle_s: history.now_ms.saturating_sub(activity.latest_ms()) / 1000,
         }
     });
-    let (edges, coverage) = (edges.collect(), history.coverage(HOUR_MS, |_| true));
+    let (edges, mut coverage) = (edges.collect(), history.coverage(HOUR_MS, |_| true));
+    if history.has_multicast {
+        coverage.warnings.push("the map shows multicast only where it is denied".to_owned());
+    }
     WorkloadGraph {
         observed_s: coverage.observed_s,
         audited_namespaces,

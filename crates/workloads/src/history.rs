@@ -1,10 +1,12 @@
 //! The flow history of one node's pods, in bounded memory.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use weft_policy::state::Direction;
 
+use crate::directory::Directory;
 use crate::identity::{Identity, IdentityId};
 use crate::kernel::ELEMENT_TIMEOUT_MS;
 use crate::observation::{Observation, Resolver};
@@ -13,13 +15,15 @@ use crate::record::{FlowKey, Peer, Record};
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 /// How long flows that have worked are kept. It covers weekly CronJobs. Others are kept for an hour.
 pub(crate) const RETENTION_MS: u64 = 8 * 24 * HOUR_MS;
-/// The limits on flows that have worked. Together with the next three, they keep the history's JSON
+/// The limits on flows that have worked. Together with the next four, they keep the history's JSON
 /// below the size limit of a mesh message.
 pub(crate) const WORKING_FLOWS: Quota = Quota { per_node: 8192, per_subject: 2048 };
 /// The limits on flows that have never worked, such as those of a port scan.
 const FAILED_FLOWS: Quota = Quota { per_node: 1024, per_subject: 64 };
 const MAX_IDENTITY_BYTES: usize = 768 * 1024;
 const MAX_DNS_NAME_BYTES: usize = 128 * 1024;
+/// The limits on pairs of an identity and a multicast group that it has joined.
+const MEMBERSHIPS: Quota = Quota { per_node: 1024, per_subject: 64 };
 /// Maximum number of external addresses that are listed for one workload, direction and port.
 pub(crate) const MAX_EXTERNAL_PEERS: usize = 16;
 
@@ -68,6 +72,9 @@ pub struct History {
     pub(crate) replicas: BTreeMap<IdentityId, u32>,
     #[serde(serialize_with = "serialize_pairs", deserialize_with = "deserialize_pairs")]
     pub(crate) records: BTreeMap<FlowKey, Record>,
+    /// The multicast groups that the running pods have joined. `None` if multicast is not recorded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) groups: Option<BTreeMap<IdentityId, BTreeSet<IpAddr>>>,
     /// Set when a flow has worked for the first time. The recorder clears it when it saves.
     #[serde(skip)]
     pub has_new_flows: bool,
@@ -98,6 +105,23 @@ impl History {
         for (id, identity) in &resolver.local.identities {
             self.add_identity(*id, identity, &mut usage);
         }
+    }
+
+    /// Replaces the pairs of a local pod's address and a multicast group. `None` if multicast is off.
+    pub fn set_group_members(&mut self, members: Option<&[(IpAddr, IpAddr)]>, local: &Directory) {
+        let (mut all, mut count) = (BTreeMap::<_, BTreeSet<_>>::new(), 0);
+        for (member, group) in members.unwrap_or_default() {
+            let Some((id, identity)) = local.identity_at(*member, self.updated_ms) else {
+                continue;
+            };
+            let groups = all.entry(id).or_default();
+            if count < MEMBERSHIPS.per_node && groups.len() < MEMBERSHIPS.per_subject {
+                count += usize::from(groups.insert(*group));
+            } else if !groups.contains(group) {
+                self.overflows.insert(identity.workload.namespace.clone(), self.updated_ms);
+            }
+        }
+        self.groups = members.map(|_| all);
     }
 
     /// Keeps the names in the egress flows, as far as they fit.
@@ -212,7 +236,10 @@ impl History {
         let has_worked = record.activity.has_worked();
         let needs_room =
             |old: Option<&Record>| old.is_none_or(|it| has_worked && !it.activity.has_worked());
-        if matches!(key.peer, Peer::External(_)) && needs_room(self.records.get(&key)) {
+        if matches!(key.peer, Peer::External(_))
+            && key.group().is_none()
+            && needs_room(self.records.get(&key))
+        {
             let [first, end] = [Peer::External([0; 4].into()), Peer::ManyExternal]
                 .map(|peer| FlowKey { peer, ..key.clone() });
             if self.records.range(first..end).filter(|(_, it)| it.activity.has_worked()).count()

@@ -58,6 +58,18 @@ impl Observation {
         })
     }
 
+    /// Converts the datagrams that a local pod has sent to a group.
+    pub fn from_multicast(flow: &Flow, now_ms: u64) -> Option<Self> {
+        let activity = Activity { allowed_ms: now_ms, ..Activity::default() };
+        Some(Self {
+            protocol: flow.protocol.clone(),
+            port: flow.to.port?,
+            record: Record { sample: [flow.from.address?, flow.to.address?], activity },
+            direction: Some(Direction::Egress),
+            opened_ms: None,
+        })
+    }
+
     /// Returns the addresses of the client and the server.
     pub fn addresses(&self) -> [IpAddr; 2] {
         self.record.sample

@@ -49,6 +49,14 @@ impl FlowKey {
         }
     }
 
+    /// Returns the multicast group to which the subject sends, if it does.
+    pub(crate) fn group(&self) -> Option<IpAddr> {
+        match (self.direction, self.peer) {
+            (Direction::Egress, Peer::External(address)) if address.is_multicast() => Some(address),
+            _ => None,
+        }
+    }
+
     /// Returns `None` for a protocol that policies cannot specify.
     pub(crate) fn policy_protocol(&self) -> Option<Protocol> {
         Protocol::parse(&self.protocol.to_ascii_uppercase())

@@ -17,6 +17,7 @@ use weft_tests::services::echo::{ECHO_PORT, EchoServer, Transport};
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
 use crate::diagnose::wait_for_output;
+use crate::multicast::sockets::{GROUPS, GroupSocket};
 use crate::service_proxy::lab::connect;
 
 /// Starts a dual-stack cluster with `shop/web` and `shop/cache` on n1, `shop/db` on n2 and
@@ -213,6 +214,39 @@ fn older_connections_and_those_on_the_first_packet_fast_path_are_recorded() -> R
     lab.cluster.node(2).exec(&["nft", "delete table ip weft-flows"])?;
     wait_for_output(lab.cluster.node(1), "policy check", 2, &["n2 may have missed flows"])?;
     ensure!(lab.cluster.node(2).exec(&["nft", "list ruleset"])?.contains("table ip weft-flows"));
+    Ok(())
+}
+
+#[test]
+fn suggestions_follow_owners_the_dns_service_and_multicast() -> Result {
+    let lab =
+        PolicyLab::start(|builder| builder.env("FLOW_HISTORY", "on").env("MULTICAST", "shop"))?;
+    lab.api.put(&objects::namespace("shop", &[]))?;
+    let ports = json!([{"port": 53, "protocol": "UDP", "targetPort": 1053}]);
+    lab.api.put(&json!({"apiVersion": "v1", "kind": "Service",
+        "metadata": {"namespace": "kube-system", "name": "kube-dns"}, "spec": {"ports": ports}}))?;
+    let mut sockets = Vec::new();
+    for (owner, node) in [("orders", 1), ("events", 2)] {
+        let name = format!("{owner}-1");
+        let pod = objects::pod("shop", &name).node(&lab.cluster.node(node).plan.name);
+        let mut pod = pod.label("app", "broker").label("example.com/broker", owner).build();
+        pod["metadata"]["ownerReferences"] =
+            json!([{"kind": "Broker", "name": owner, "controller": true}]);
+        let stored = lab.api.put(&pod)?;
+        let pod = lab.attach(
+            "shop",
+            &name,
+            node,
+            stored["metadata"]["uid"].as_str().unwrap_or_default(),
+        )?;
+        sockets.push((GroupSocket::join(&netns(&pod), GROUPS[0])?, pod));
+    }
+    sockets[0].0.wait_reaches(std::slice::from_ref(&sockets[1].0))?;
+    let parts =
+        ["weft-allow-events", "example.com/broker: orders", "239.255.0.1/32", "TCP, port: 1053"];
+    wait_for_output(lab.cluster.node(3), "policy suggest shop", 0, &parts)?;
+    let deny_all = objects::network_policy("shop", "deny", json!({"podSelector": {}}));
+    assert_eq!(Vec::from_iter(check(&lab, Some(&deny_all))?), ["shop/orders shop/events 5000/udp"]);
     Ok(())
 }
 

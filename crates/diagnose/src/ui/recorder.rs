@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use weft_host::{lock, machine};
 use weft_mesh::net::PeerNet;
+use weft_multicast::Multicast;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_workloads::directory::Directory;
 use weft_workloads::kernel::{FlowTables, KernelFlows};
@@ -89,11 +90,20 @@ async fn update(
     observations
         .extend(denials.iter().filter_map(|it| Observation::from_flow(it, machine::now_ms())));
 
+    let multicast = ui.flows.multicast.as_ref();
+    let datagrams = multicast.map(Multicast::flows).unwrap_or_default();
+    observations.extend(
+        datagrams.iter().filter_map(|flow| Observation::from_multicast(flow, machine::now_ms())),
+    );
+
     let names =
         local.policy.dns_names(observations.iter().map(Observation::addresses).collect()).await;
     observations.iter_mut().for_each(|it| it.set_dns_name(names.get(&it.addresses()).cloned()));
     let resolver = build_resolver(ui, local, &observations).await;
-    lock(&local.recorded).history.update(&observations, &resolver, machine::now_ms());
+    let members = multicast.map(Multicast::local_members);
+    let history = &mut lock(&local.recorded).history;
+    history.update(&observations, &resolver, machine::now_ms());
+    history.set_group_members(members.as_deref(), &resolver.local);
     Ok(())
 }
 

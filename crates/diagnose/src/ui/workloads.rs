@@ -101,6 +101,7 @@ async fn gather_for_policies(ui: &WebUi) -> Result<(ClusterHistory, Preview), Ba
     let (gathered, services) = tokio::join!(gather(ui, 0), list_services);
     let (mut history, preview) = gathered?;
     history.set_services(services);
+    history.add_multicast_deliveries(|namespace| ui.config.multicast.index_of(namespace));
     Ok((history, preview))
 }
 

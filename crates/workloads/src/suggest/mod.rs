@@ -168,6 +168,7 @@ impl<'a> Builder<'a> {
                     "lists the current nodes; use their subnet if you plan to add nodes",
                 )
             }
+            Peer::External(group) if group.is_multicast() => return vec![single_host(&group)],
             Peer::External(address) if !many.is_some_and(|it| it.activity.has_worked()) => (
                 vec![single_host(&address)],
                 "lists external addresses; widen them if they can change",

@@ -74,3 +74,30 @@ fn a_name_with_many_addresses_does_not_make_a_suggestion_incomplete() {
     assert!(suggest(&history, enforced, "shop").unwrap().coverage.complete);
     assert!(!run_check(&history, &[domain_policy("s3.example.com")]).coverage.complete);
 }
+
+#[test]
+fn multicast_is_checked_and_suggested_for_senders_and_members() {
+    let (pods, group) = (web_and_db(), IpAddr::from([239, 255, 0, 1]));
+    let gather = |members: Option<&[(IpAddr, IpAddr)]>| {
+        let datagram =
+            Observation { protocol: "udp".to_owned(), ..connection(pod_ip(0), group, 7400) };
+        let (mut history, mut cluster) =
+            (History::default(), ClusterHistory::new(NOW_MS, Vec::new(), [].into()));
+        history.update(&[datagram], &pods, NOW_MS);
+        history.set_group_members(members, &pods.local);
+        cluster.has_multicast = true;
+        cluster.add("n1", Ok(history));
+        let mut cluster = cluster.finish();
+        cluster.add_multicast_deliveries(|_| Some(0));
+        cluster
+    };
+    let history = gather(Some(&[(pod_ip(0), group), (pod_ip(1), group)]));
+    let deny_all = policy(&json!({"policyTypes": ["Ingress", "Egress"]}));
+    let denied = run_check(&history, &[deny_all]).denied;
+    assert_eq!(Vec::from_iter(denied.iter().map(|flow| &flow.to)), ["239.255.0.1", "shop/db"]);
+
+    let yaml = suggest(&history, preview(), "shop").unwrap().yaml;
+    let result = check(&history, preview(), Some(&yaml)).unwrap();
+    assert!(result.denied.is_empty() && result.coverage.complete && result.checked == 2, "{yaml}");
+    assert!(!check(&gather(None), preview(), Some(&yaml)).unwrap().coverage.complete);
+}
