@@ -133,6 +133,10 @@ impl History {
                 total += if is_needed { name.len() + r#""dns_name":"","#.len() } else { 0 };
                 !is_needed || total > MAX_DNS_NAME_BYTES
             });
+            activity.after_ttl_ms.take_if(|at_ms| {
+                activity.dns_name.is_none() || self.updated_ms.saturating_sub(*at_ms) > RETENTION_MS
+            });
+            total += activity.after_ttl_ms.map_or(0, |_| r#""after_ttl_ms":1800000000000,"#.len());
         }
     }
 

@@ -80,6 +80,12 @@ impl Observation {
         self.record.activity.dns_name = name;
     }
 
+    /// Notes that a new connection began after its DNS answer had expired, if it did.
+    pub fn mark_if_later_than_answer(&mut self, expired_ms: u64) {
+        let activity = &mut self.record.activity;
+        activity.after_ttl_ms = Some(activity.allowed_ms).filter(|began_ms| *began_ms > expired_ms);
+    }
+
     /// Returns a time at which the addresses belonged to the ends of these connections.
     pub(crate) fn time_ms(&self) -> u64 {
         self.opened_ms.unwrap_or(self.record.activity.latest_ms())

@@ -88,6 +88,9 @@ pub(crate) struct Activity {
     /// The name that the client last resolved to the server's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns_name: Option<String>,
+    /// A connection began after the DNS answer with the server's address had expired.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after_ttl_ms: Option<u64>,
     pub bytes_per_second: u64,
 }
 
@@ -98,6 +101,7 @@ impl Activity {
         }
         self.allowed_ms = self.allowed_ms.max(other.allowed_ms);
         self.attempted_ms = self.attempted_ms.max(other.attempted_ms);
+        self.after_ttl_ms = self.after_ttl_ms.max(other.after_ttl_ms);
         self.service = other.service.or(self.service);
         self.dns_name = other.dns_name.clone().or(self.dns_name.take());
         self.bytes_per_second = self.bytes_per_second.saturating_add(other.bytes_per_second);

@@ -82,6 +82,7 @@ async fn update(
         lock(&local.recorded).history.stale_reason = Some(why.to_string());
         return Ok(());
     }
+    mark_expired_answers(local, &mut observations).await;
     ui.flows
         .for_each_tracked(|flow, at_ms| observations.extend(Observation::from_flow(flow, at_ms)))
         .await?;
@@ -105,6 +106,23 @@ async fn update(
     history.update(&observations, &resolver, machine::now_ms());
     history.set_group_members(members.as_deref(), &resolver.local);
     Ok(())
+}
+
+/// Marks the new connections that began after the DNS answer with their server's address had expired.
+async fn mark_expired_answers(local: &LocalHistory, new_connections: &mut [Observation]) {
+    let pairs = Vec::from_iter(new_connections.iter().map(Observation::addresses));
+    let expiries = local.policy.with_world(move |world| {
+        Vec::from_iter(
+            pairs.into_iter().map(|[client, server]| world.dns_name_expiry(client, server)),
+        )
+    });
+    let expiries = expiries.await.unwrap_or_default();
+    let (now, now_ms) = (Instant::now(), machine::now_ms());
+    for (connection, expiry) in new_connections.iter_mut().zip(expiries) {
+        if let Some(overdue) = expiry.and_then(|at| now.checked_duration_since(at)) {
+            connection.mark_if_later_than_answer(now_ms.saturating_sub(overdue.as_millis() as u64));
+        }
+    }
 }
 
 /// Asks the nodes that own the observed addresses for their pods.

@@ -31,6 +31,11 @@ impl World {
         self.resolved.latest_name(client, server).map(ToString::to_string)
     }
 
+    /// Returns until when a rule for [`Self::dns_name`] would admit new connections.
+    pub fn dns_name_expiry(&self, client: IpAddr, server: IpAddr) -> Option<Instant> {
+        self.resolved.latest_name_expiry(client, server)
+    }
+
     pub(crate) fn dns_pod_addresses(&self) -> BTreeSet<IpAddr> {
         let pods =
             self.known.namespaces.get(DNS_NAMESPACE).into_iter().flat_map(|it| it.pods.values());

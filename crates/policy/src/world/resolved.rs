@@ -216,6 +216,11 @@ impl ResolvedAddresses {
         self.entry(client, server).and_then(|it| it.complete_since).is_some_and(|since| since <= at)
     }
 
+    /// Returns when the answer for [`Self::latest_name`] expires or has expired, unless the pod is gone.
+    pub(crate) fn latest_name_expiry(&self, client: IpAddr, server: IpAddr) -> Option<Instant> {
+        self.entry(client, server)?.names.last().map(|(_, expires_at)| *expires_at)
+    }
+
     /// Returns the name that a client last resolved to `server`, even if its pod is gone.
     pub(crate) fn latest_name(&self, client: IpAddr, server: IpAddr) -> Option<&Text> {
         let current =

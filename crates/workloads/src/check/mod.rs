@@ -218,6 +218,20 @@ impl<'a> Checker<'a> {
             }
             return (!was_denied).then_some((record.activity.allowed_ms, rule));
         }
+        if let Some(at_ms) = record.activity.after_ttl_ms
+            && let Some(rule) = find_denial(key, &without_dns_name(record))
+        {
+            if key.protocol == "tcp" {
+                return Some((
+                    at_ms,
+                    format!("{rule}, because the client connects after the DNS answer has expired"),
+                ));
+            }
+            // Each packet of a flow without replies looks like a new connection.
+            self.doubts.insert(describe(
+                "sends after the DNS answer has expired, which is denied if it opens a new socket",
+            ));
+        }
         if key.peer == Peer::ManyExternal
             && find_denial(key, &with_arbitrary_peer(key, record)).is_some()
         {
@@ -246,10 +260,15 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// Gives the peer an address that only a rule for all addresses matches.
-fn with_arbitrary_peer(key: &FlowKey, record: &Record) -> Record {
+fn without_dns_name(record: &Record) -> Record {
     let mut record = record.clone();
     record.activity.dns_name = None;
+    record
+}
+
+/// Gives the peer an address that only a rule for all addresses matches.
+fn with_arbitrary_peer(key: &FlowKey, record: &Record) -> Record {
+    let mut record = without_dns_name(record);
     record.sample[usize::from(key.direction == Direction::Egress)] =
         Family::of(record.sample[0]).unspecified();
     record

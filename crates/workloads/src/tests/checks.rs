@@ -101,3 +101,25 @@ fn multicast_is_checked_and_suggested_for_senders_and_members() {
     assert!(result.denied.is_empty() && result.coverage.complete && result.checked == 2, "{yaml}");
     assert!(!check(&gather(None), preview(), Some(&yaml)).unwrap().coverage.complete);
 }
+
+#[test]
+fn a_client_that_ignores_the_ttl_fails_a_policy_with_names() {
+    for (protocol, expired_ms, denials, is_complete) in
+        [("tcp", NOW_MS + 1, 0, true), ("tcp", NOW_MS - 1, 1, true), ("udp", NOW_MS - 1, 0, false)]
+    {
+        let mut flow = connection(pod_ip(0), [192, 0, 2, 1].into(), 443);
+        flow.protocol = protocol.to_owned();
+        flow.set_dns_name(Some("api.example.com".to_owned()));
+        let punctual = flow.clone();
+        flow.mark_if_later_than_answer(expired_ms);
+        let result = run_check(
+            &record(&web_and_db(), &[flow, punctual]),
+            &[domain_policy("api.example.com")],
+        );
+        assert_eq!(
+            (result.denied.len(), result.coverage.complete),
+            (denials, is_complete),
+            "{result:?}"
+        );
+    }
+}

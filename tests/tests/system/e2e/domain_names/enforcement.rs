@@ -15,7 +15,7 @@ use weft_tests::stats::percentile;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
 use super::lab::{DNS_IP, HOSTS, Lab, NAMES, connect, host, policy};
-use crate::diagnose::wait_for_output;
+use crate::diagnose::{run_agent, wait_for_output};
 use crate::fast_path::first_packet::open_untracked_from;
 
 /// In half of the answers, only the CNAME target matches, as with CoreDNS's `autopath` (cilium#20191).
@@ -219,4 +219,23 @@ fn flows_the_map_and_policy_check_use_each_pods_own_name() -> Result {
     }
     ensure!(node.request("GET", "/v1/map", b"")?.text().contains("c1.app.test"));
     Ok(())
+}
+
+#[test]
+#[ignore = "needs CoreDNS: make e2e"]
+fn policy_check_finds_a_client_that_ignores_the_ttl() -> Result {
+    let lab = Lab::start(&[("FLOW_HISTORY", "on"), ("POLICY_DNS_MIN_TTL", "1s")])?;
+    let file = lab.inner.cluster.directory().join("names.json");
+    std::fs::write(&file, policy("shop", &["h1.test"], ECHO_PORT).to_string())?;
+    let (node, command) =
+        (lab.inner.cluster.node(1), format!("policy check -f {}", file.display()));
+    wait_until("n1 to read a DNS answer", WAIT_TIMEOUT, || {
+        lab.connect("shop/web", lab.resolve("shop/web", "h1.test")?)?;
+        Ok(run_agent(node, "flows shop/web")?.text.contains("h1.test"))
+    })?;
+    wait_until("a connection after the TTL", WAIT_TIMEOUT, || {
+        lab.connect("shop/web", host(1))?;
+        Ok(run_agent(node, &command)?.text.contains("after the DNS answer has expired"))
+    })?;
+    wait_for_output(node, &command, 1, &["DENIED"])
 }
