@@ -97,8 +97,9 @@ impl History {
             (now_ms, None, resolver.local.replicas.clone());
         self.overflows.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) <= RETENTION_MS);
         let mut usage = self.expire();
+        let last_known = self.find_last_known_pods(resolver);
         for observation in observations {
-            self.add_observation(observation, resolver, &mut usage);
+            self.add_observation(observation, resolver, &last_known, &mut usage);
         }
         self.limit_dns_names();
         // A selector must also tell a workload from those that have no connections.
@@ -157,10 +158,25 @@ impl History {
         usage
     }
 
+    /// Returns the identity that the records last had for each address of a node that does not respond.
+    fn find_last_known_pods(&self, resolver: &Resolver) -> BTreeMap<IpAddr, IdentityId> {
+        let mut seen = BTreeSet::new();
+        for (key, Record { sample, activity }) in &self.records {
+            let address = sample[usize::from(key.direction == Direction::Egress)];
+            if let Peer::Pod(id) = key.peer
+                && resolver.resolve(address, self.updated_ms).is_err()
+            {
+                seen.insert((activity.latest_ms(), address, id));
+            }
+        }
+        seen.into_iter().map(|(_, address, id)| (address, id)).collect()
+    }
+
     fn add_observation(
         &mut self,
         observation: &Observation,
         resolver: &Resolver,
+        last_known: &BTreeMap<IpAddr, IdentityId>,
         usage: &mut Usage,
     ) {
         let ([client, server], at_ms) = (observation.addresses(), observation.time_ms());
@@ -174,6 +190,15 @@ impl History {
             }
             let Some((subject, identity)) = resolver.local.identity_at(own, at_ms) else {
                 continue;
+            };
+            let Observation { protocol, port, record, .. } = observation;
+            let key_for = |peer| FlowKey {
+                subject,
+                direction,
+                protocol: protocol.clone(),
+                port: *port,
+                is_ipv6: own.is_ipv6(),
+                peer,
             };
             let (peer, peer_identity) = match resolver.resolve(other, at_ms) {
                 // These are mostly the kubelet's probes, and no policy can deny them.
@@ -194,18 +219,19 @@ impl History {
                         self.report_loss(&why, at_ms);
                     }
                     self.stale_reason = Some(why);
+                    // The address may have a new pod by now, so this adds no flow. An idle connection
+                    // proves nothing, because its conntrack entry outlives a dead node.
+                    if observation.opened_ms.is_none()
+                        && let Some(id) = last_known.get(&other)
+                        && let Some(known) = self.records.get_mut(&key_for(Peer::Pod(*id)))
+                        && known.activity.has_worked()
+                    {
+                        known.add(record);
+                    }
                     continue;
                 }
             };
-            let Observation { protocol, port, record, .. } = observation;
-            let key = FlowKey {
-                subject,
-                direction,
-                protocol: protocol.clone(),
-                port: *port,
-                is_ipv6: own.is_ipv6(),
-                peer,
-            };
+            let key = key_for(peer);
             let is_added = self.add_identity(subject, identity, usage)
                 && match (peer, peer_identity) {
                     (Peer::Pod(id), Some(it)) => self.add_identity(id, it, usage),

@@ -8,7 +8,7 @@ use rand::prelude::*;
 use serde_json::{Value, json};
 use weft_policy::explain::Preview;
 use weft_policy::world::{Change, Settings, World};
-use weft_proto::api::workloads::PolicySuggestion;
+use weft_proto::api::workloads::{PolicySuggestion, Verdict};
 use weft_proto::settings::UnknownPods;
 
 use crate::check::check;
@@ -284,6 +284,31 @@ fn flows_outlive_the_clients_node_and_its_old_labels() {
         yaml.matches("app: new").count() == 2 && yaml.matches("port: 80").count() == 2,
         "{yaml}"
     );
+}
+
+#[test]
+fn the_map_shows_whether_the_pods_of_an_unresponsive_node_still_answer() {
+    let (mut resolver, mut remote) =
+        (resolver(&[identity("web", "app=web")]), Directory::default());
+    remote.update(vec![running(9, 0, &identity("db", "app=db"))], NOW_MS);
+    resolver.owners.insert(pod_ip(9), "n2".to_owned());
+    resolver.remote.insert("n2".to_owned(), remote);
+    let (mut history, flow) = (History::default(), connection(pod_ip(0), pod_ip(9), 80));
+    history.update(std::slice::from_ref(&flow), &resolver, NOW_MS);
+    resolver.remote.clear();
+
+    let later_ms = NOW_MS + 60_000;
+    let (mut attempt, mut answer) = (flow.clone(), flow);
+    attempt.record.activity = Activity { attempted_ms: later_ms, ..Activity::default() };
+    answer.record.activity.allowed_ms = later_ms;
+    let idle = Observation { opened_ms: Some(NOW_MS), ..answer.clone() };
+    for (second, verdict) in [(idle, Verdict::Unanswered), (answer, Verdict::Allowed)] {
+        history.update(&[attempt.clone(), second], &resolver, later_ms);
+        let mut cluster = ClusterHistory::new(later_ms, Vec::new(), [].into());
+        cluster.add("n1", Ok(history.clone()));
+        let graph = crate::graph::build(&cluster.finish(), preview(), |_| None);
+        assert_eq!(Vec::from_iter(graph.edges.iter().map(|edge| edge.verdict)), [verdict]);
+    }
 }
 
 #[test]
