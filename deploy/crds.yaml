@@ -167,8 +167,8 @@ spec:
                   description: Turns on BFD. The defaults are 200 ms and 3.
                   type: object
                   properties:
-                    intervalMilliseconds: {type: integer, minimum: 1, maximum: 60000}
-                    multiplier: {type: integer, minimum: 1, maximum: 255}
+                    intervalMilliseconds: {type: integer, minimum: 10, maximum: 60000}
+                    multiplier: {type: integer, minimum: 2, maximum: 255}
                 multihop:
                   description: Allow an eBGP router that is not on the same link. Excludes BFD.
                   type: boolean
@@ -209,6 +209,7 @@ spec:
       subresources: {status: {}}
       additionalPrinterColumns:
         - {name: Addresses, type: string, jsonPath: .spec.addresses}
+        - {name: Nodes, type: string, jsonPath: .status.portShares}
       schema:
         openAPIV3Schema:
           description: The source address for connections from the selected pods to the outside.

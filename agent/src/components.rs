@@ -49,6 +49,7 @@ pub(crate) fn dataplane_config(
         enforces_policy: config.expect_npc && boot.kubernetes.is_some(),
         // Starting the proxy repeats this check, and reports any error.
         serves_services: weft_services::must_serve(config).unwrap_or(false),
+        expects_egress_guard: config.load_balancer.is_enabled && boot.kubernetes.is_some(),
         fast_path: config.fast_path,
         first_packet: config.first_packet,
         observes_dns: config.flow_history && config.expect_npc && boot.kubernetes.is_some(),

@@ -193,6 +193,10 @@ pub(crate) async fn wire(
         addresses: overlay.addresses.clone(),
         dataplane: dataplane.clone(),
         protected: protected.subscribe(),
+        report_leftovers: Box::new({
+            let conditions = conditions.clone();
+            move |condition| conditions.set(Reason::LoadBalancerOff, condition)
+        }),
     };
     let balancer = Balancer::start(inputs, &mut tasks)?;
     tasks.add(protected.run(overlay.addresses.clone()));

@@ -19,11 +19,13 @@ use crate::allocate::{allocate, is_managed};
 use crate::api::writer::{NewStatus, Writes, service_update};
 use crate::cache::{Cache, Snapshot};
 use crate::cluster::ClusterView;
+use crate::guard::{GuardPublisher, has_guard_inputs};
 use crate::nft::{Frontends, PreviousRules, RuleInputs, TableWriter, shared_elements};
 use crate::plan::Context;
 use crate::plan::addresses::{VirtualIps, collect_virtual_ips, layer2_requests};
 use crate::plan::egress::{Attachment, EgressPlan, plan_egress};
 use crate::plan::frontends::{BackendChange, ServiceAddress, diff_backends, plan_service};
+use crate::plan::guard::plan_guard;
 use crate::plan::lan::LanView;
 use crate::plan::routes::{PASSWORD_SECRET, Passwords, plan_sessions};
 use crate::problem::{Problem, Subject};
@@ -68,6 +70,7 @@ pub(crate) struct Outputs {
 
     pub speaker: Speaker,
     pub egress: Mutex<EgressPlan>,
+    pub guard: GuardPublisher,
     pub port_shortage: Mutex<Option<Problem>>,
     /// The nodes that have answered the failure detector, in this run or an earlier one.
     pub probed_nodes: Mutex<BTreeSet<String>>,
@@ -104,7 +107,7 @@ impl Inputs {
             }
             Input::Attachments(all) => {
                 self.attachments = all;
-                changes.other |= !self.settings.egress_ips.is_empty();
+                changes.other |= !self.store.objects.egress_ips.is_empty();
             }
             Input::Passwords(Ok(all)) => {
                 changes.other |= self.password_error.take().is_some() || all != self.passwords;
@@ -221,6 +224,8 @@ impl Engine {
                 || self.use_cache_at.is_some_and(|at| Instant::now() >= at);
             if has_state && store.changes != Changes::default() {
                 self.reconcile();
+            } else if !has_state && has_guard_inputs(store) {
+                self.publish_first_guard();
             }
             if maintained_at.elapsed() >= MAINTENANCE_INTERVAL {
                 self.maintain();
@@ -231,6 +236,26 @@ impl Engine {
             self.cache.begin_write(self.inputs.snapshot());
         }
         self.cache.finish_write();
+    }
+
+    /// Releases the pods that need no egress IP while Services are still being listed.
+    fn publish_first_guard(&self) {
+        let context = self.inputs.context();
+        let Context { config, objects, settings, cluster, .. } = context;
+        let settings = &Settings::validate(
+            &config.load_balancer,
+            objects,
+            &cluster.pod_cidrs,
+            &settings.valid_specs,
+        );
+        self.publish_guard(Context { settings, ..context });
+    }
+
+    /// The guard of the previous run stays for as long as that run's egress rules do.
+    fn publish_guard(&self, context: Context<'_>) {
+        if !self.previous_rules.as_ref().is_some_and(|rules| rules.classifies_pods) {
+            self.outputs.guard.publish(plan_guard(context, &self.inputs.attachments));
+        }
     }
 
     fn reconcile(&mut self) {
@@ -327,10 +352,14 @@ impl Engine {
             plan_egress(context, &virtual_ips, &self.inputs.attachments, &mut problems);
         self.previous_rules
             .take_if(|it| !it.are_needed(context.cluster, self.services.values().flatten()));
+        self.publish_guard(context);
         let results = self.tables.each_mut().map(|table| match self.previous_rules {
             Some(_) => Ok(()),
             None => write_table(table, context, &virtual_ips, &egress),
         });
+        let written = Family::ALL.into_iter().zip(&results).filter(|(_, result)| result.is_ok());
+        let working = written.filter(|_| self.previous_rules.is_none()).map(|(family, _)| family);
+        self.outputs.guard.set_working_families(working.collect());
         // A single error is usually a concurrent change, which the next attempt repairs.
         let failures = self
             .tables
@@ -417,6 +446,7 @@ impl Engine {
         let mut all =
             [&settings.problems[..], &self.allocation_problems, &self.plan_problems].concat();
         all.extend(lock(&self.outputs.port_shortage).clone());
+        all.extend(self.outputs.guard.problem());
         let rejected = self
             .kernel_error
             .as_ref()

@@ -33,6 +33,8 @@ use crate::api::{watches, writer};
 use crate::cluster::{ClusterObserver, ClusterView};
 use crate::engine::{Engine, Input, Outputs};
 use crate::failure_detector::{FailureDetector, PROBE_INTERVAL};
+use crate::guard::GuardPublisher;
+use crate::leftovers::{self, ReportLeftovers};
 use crate::nft::TABLE;
 use crate::plan::egress::Attachment;
 use crate::plan::routes::PASSWORD_SECRET;
@@ -43,7 +45,8 @@ use crate::{cache, port_usage};
 const INPUT_QUEUE_LEN: usize = 64;
 /// How long a node keeps its addresses while its agent is down.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(60);
-const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Short, because a new node drops its pods' egress connections until the engine has started.
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The handles that the load balancer needs.
@@ -60,10 +63,12 @@ pub struct BalancerInputs {
     pub ipam: Arc<IpamService>,
     /// The source of the nodes' overlay addresses.
     pub addresses: Arc<OverlayAddresses>,
-    /// The source of the tunnel's MTU.
+    /// The source of the tunnel's MTU, and the writer of the egress guard.
     pub dataplane: DataplaneHandle,
     /// The addresses that no Service may take.
     pub protected: watch::Receiver<Arc<Protected>>,
+    /// Receives the condition about objects that have no effect while the load balancer is off.
+    pub report_leftovers: ReportLeftovers,
 }
 
 /// The running load balancer.
@@ -86,13 +91,24 @@ impl Balancer {
             addresses,
             dataplane,
             protected,
+            report_leftovers,
         } = inputs;
-        let Some((kube, events)) = kubernetes.filter(|_| config.load_balancer.is_enabled) else {
+        let Some((kube, events)) = kubernetes else {
             if config.load_balancer.is_enabled {
                 tracing::warn!("the load balancer is off, because it needs Kubernetes");
             }
             return remove(&config).map(|_| None);
         };
+        if !config.load_balancer.is_enabled {
+            leftovers::write_marker(&config);
+            remove(&config)?;
+            tasks.add(async move {
+                leftovers::monitor(&config, &kube.watch_client(), &consensus, &report_leftovers)
+                    .await;
+            });
+            return Ok(None);
+        }
+        let guard = GuardPublisher::new(dataplane.clone());
         let observer = ClusterObserver {
             node_name: config.node_name.clone(),
             mesh,
@@ -107,6 +123,7 @@ impl Balancer {
             problems: Mutex::default(),
             elections: Mutex::default(),
             egress: Mutex::default(),
+            guard,
             port_shortage: Mutex::default(),
             probed_nodes: Mutex::default(),
             writes: watch::Sender::default(),
@@ -222,7 +239,11 @@ impl Balancer {
     /// Returns the egress IP of a new connection from the pod behind `veth` to an address outside the
     /// pod CIDRs, or why the connection is dropped.
     pub fn egress_ip(&self, veth: &str, to: IpAddr) -> Result<Option<IpAddr>, String> {
-        lock(&self.outputs.egress).source_for(veth, to)
+        if self.config.no_masquerade_cidrs.iter().any(|cidr| cidr.contains(&to)) {
+            return Ok(None);
+        }
+        let plan = lock(&self.outputs.egress).clone();
+        self.outputs.guard.source_for(&plan, veth, to)
     }
 
     /// Returns one health condition for each kind of problem.

@@ -15,7 +15,9 @@ mod cache;
 mod cluster;
 mod engine;
 mod failure_detector;
+mod guard;
 mod handle;
+mod leftovers;
 pub mod metallb;
 mod nft;
 mod objects;
@@ -31,3 +33,4 @@ mod store;
 mod tests;
 
 pub use handle::{Balancer, BalancerInputs, remove};
+pub use leftovers::{ReportLeftovers, was_on};

@@ -18,6 +18,7 @@ use crate::store::Objects;
 
 /// The name of the pool that the environment variable defines. No object can have this name.
 pub(crate) const ENV_POOL: &str = "LOAD_BALANCER_RANGE";
+pub(crate) const DEFAULT_BGP_PORT: u16 = 179;
 /// Maximum number of objects of each kind.
 const MAX_OBJECTS: usize = 256;
 /// Number of blocks of 256 ports from port 1024 on. Each node needs one to use an egress IP.
@@ -169,7 +170,7 @@ pub(crate) fn peer_config(name: &str, router: &Router, default_router_id: Ipv4Ad
         |value: Option<u16>, default| Duration::from_secs(value.unwrap_or(default).into());
     PeerConfig {
         name: name.to_owned(),
-        address: (router.address, router.port.unwrap_or(179)).into(),
+        address: (router.address, router.port.unwrap_or(DEFAULT_BGP_PORT)).into(),
         source: router.source_address,
         local_asn: router.local_asn,
         peer_asn: router.asn,

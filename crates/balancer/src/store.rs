@@ -95,6 +95,10 @@ impl Watches {
         self.lists.values().filter(|it| it.has_completed).count() == COLLECTIONS
     }
 
+    pub(crate) fn has_listed(&self, resource: &str) -> bool {
+        self.lists.get(resource).is_some_and(|list| list.has_completed)
+    }
+
     fn progress<T>(&mut self, resource: &'static str, update: &Update<T>) -> &mut ListProgress {
         match update {
             Update::Failed(

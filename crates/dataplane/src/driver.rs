@@ -5,6 +5,7 @@
 //! then trigger a full reconcile.
 
 mod execute;
+mod guard_updates;
 mod peer_updates;
 mod pod_updates;
 mod reaping;
@@ -40,6 +41,7 @@ use super::netlink::Kernel;
 use super::plan::{Plan, plan, plan_pods};
 use super::shared::{Applied, Command, Inbox, Shared, WiredPod};
 use super::{DataplaneConfig, conntrack, hints, observe};
+use crate::firewall::egress_guard::{GuardRules, is_guard_element};
 use crate::firewall::ruleset::{RulesetParams, build_ruleset, elements, has_host_port};
 use crate::firewall::transaction::{self, ObservedRules};
 use crate::repair_conflicts::RepairConflicts;
@@ -85,6 +87,7 @@ pub(crate) struct DesiredState {
     pub(crate) pods: DesiredPods,
     pub(crate) ruleset: Ruleset,
     pub(crate) elements: Elements,
+    pub(crate) guard: GuardRules,
     pub(crate) mtu: Mtu,
 }
 
@@ -202,6 +205,10 @@ impl Driver {
             removal: VethRemoval::default(),
         };
         driver.observe(true)?;
+        if driver.config.expects_egress_guard {
+            let ObservedRules { table, elements } = &driver.cache.rules;
+            driver.target.guard = GuardRules::adopt(table, elements);
+        }
         if driver.config.lightweight && !lwtunnel::supports_lwtunnel(&mut driver.sockets.kernel.raw)
         {
             driver.fall_back_to_fdb();
@@ -327,11 +334,15 @@ impl Driver {
 
     fn process_inbox(&mut self) {
         thread::drain(&self.sockets.wakeup);
-        let (intent, changes, generation, commands) = {
+        let (intent, changes, generation, guard, commands) = {
             let mut inbox = lock(&self.shared.inbox);
-            let Inbox { intent, changes, generation, commands } = &mut *inbox;
-            (intent.take(), std::mem::take(changes), *generation, std::mem::take(commands))
+            let Inbox { intent, changes, generation, guard, commands } = &mut *inbox;
+            let (changes, commands) = (std::mem::take(changes), std::mem::take(commands));
+            (intent.take(), changes, *generation, guard.take(), commands)
         };
+        if let Some(guard) = guard {
+            self.set_egress_guard(&guard);
+        }
         if let Some(mut intent) = intent {
             pod_updates::update_intent(Arc::make_mut(&mut intent), &changes);
             self.apply_and_notify(generation, false, |driver| driver.apply_intent(&intent));
@@ -508,6 +519,7 @@ impl Driver {
                 node_addresses: own.as_deref(),
                 overlay: overlay_ipv4(&self.target.desired),
                 underlay: &underlay,
+                guard: &self.target.guard,
                 config: &self.config,
             });
         }
@@ -520,6 +532,7 @@ impl Driver {
         self.target.pods = desired_pods(&intent);
         let (elements, conflicts) = elements(&intent);
         self.target.elements = elements;
+        self.target.elements.extend(self.target.guard.elements.clone());
         self.diagnostics.conditions.insert("ports", conflicts);
     }
 
@@ -531,7 +544,8 @@ impl Driver {
         };
         let mut desired_elements = self.target.elements.clone();
         if intent.defer_removals {
-            for (key, value) in &self.cache.rules.elements {
+            let kept = self.cache.rules.elements.iter().filter(|(key, _)| !is_guard_element(key));
+            for (key, value) in kept {
                 desired_elements.entry(key.clone()).or_insert_with(|| value.clone());
             }
         }

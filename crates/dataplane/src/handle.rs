@@ -11,6 +11,7 @@ use super::DataplaneConfig;
 use super::driver::Driver;
 use super::error::DataplaneError;
 use super::fastpath::Flows;
+use super::firewall::egress_guard::EgressGuard;
 use super::intent::Intent;
 use super::shared::{Applied, Command, PodChange, Shared, WiredPod};
 use weft_host::lock;
@@ -87,6 +88,17 @@ impl DataplaneHandle {
             inbox.changes.extend(changes);
         }
         shared.wake();
+    }
+
+    /// Replaces the egress guard. Until the first call, that of the previous run applies.
+    pub fn set_egress_guard(&self, guard: EgressGuard) {
+        lock(&self.owner.shared.inbox).guard = Some(guard);
+        self.owner.shared.wake();
+    }
+
+    /// Returns true if the egress guard drops the connections of pods that it does not know.
+    pub fn holds_new_pods(&self) -> bool {
+        lock(&self.owner.shared.report).holds_new_pods
     }
 
     /// Waits until all desired state that was submitted before this call is applied to the kernel.

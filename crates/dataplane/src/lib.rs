@@ -57,6 +57,7 @@ pub use cleanup::{HostAddress, cleanup, global_addresses, list_attachments, over
 pub use error::{DataplaneError, netlink_error};
 pub use fastpath::{FlowBytes, FlowHistory, FlowKey, Flows};
 pub use firewall::egress::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
+pub use firewall::egress_guard::{EgressGuard, NO_EGRESS_IP_PRIORITY};
 pub use firewall::first_packet::{FIRST_REQUEST_PRIORITY, SELECTION_CHAIN_PRIORITY};
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use handle::{Dataplane, DataplaneHandle};
@@ -100,6 +101,8 @@ pub struct DataplaneConfig {
     pub enforces_policy: bool,
     /// Whether weft serves Services, whose traffic the FORWARD chain must then accept.
     pub serves_services: bool,
+    /// Whether the load balancer runs, and will provide an [`EgressGuard`].
+    pub expects_egress_guard: bool,
     /// Lets packets of busy pod-to-pod connections bypass the host's network stack.
     pub fast_path: bool,
     /// Lets new connections bypass it too, if this node allows that.
@@ -139,6 +142,7 @@ impl DataplaneConfig {
             forward_accept: true,
             enforces_policy: true,
             serves_services: false,
+            expects_egress_guard: false,
             fast_path: false,
             first_packet: false,
             observes_dns: false,

@@ -12,6 +12,7 @@ use weft_proto::attachment::{Alias, AttachmentKey};
 
 use crate::error::DataplaneError;
 use crate::fastpath::Flows;
+use crate::firewall::egress_guard::EgressGuard;
 use crate::intent::{Intent, PodIntent};
 
 /// A pod's host-side veth, as found in the kernel.
@@ -40,6 +41,7 @@ pub(crate) struct Inbox {
     pub changes: Vec<PodChange>,
     /// Incremented for every intent and every batch of changes.
     pub generation: u64,
+    pub guard: Option<EgressGuard>,
     pub commands: Vec<Command>,
 }
 
@@ -64,6 +66,8 @@ pub(crate) struct Report {
     /// Foreign input and output chains that deny by default.
     pub firewall: BTreeSet<String>,
     pub lightweight: bool,
+    /// Whether the egress guard drops the connections of pods that it does not know.
+    pub holds_new_pods: bool,
 }
 
 /// The sequence number and result of the last intent (desired state) or batch of pod changes that

@@ -126,6 +126,7 @@ reasons! {
         Leaving,
         LoadBalancerConfigInvalid [SeenByAll],
         LoadBalancerFailed,
+        LoadBalancerOff,
         LoadBalancerPending [SeenByAll],
         LoadBalancerStale,
         MtuDiffers,

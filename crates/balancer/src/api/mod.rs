@@ -1,4 +1,5 @@
 //! Requests to the API server.
 
+pub(crate) mod egress_ips;
 pub(crate) mod watches;
 pub(crate) mod writer;

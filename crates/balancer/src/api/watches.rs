@@ -1,8 +1,10 @@
 //! Watches the API objects that the load balancer needs.
 
+use tokio::sync::Notify;
 use tokio::sync::mpsc::Sender;
-use weft_kube::watch::{Collection, ObservedClient, Update, list_and_watch};
+use weft_kube::watch::{Collection, Failure, ObservedClient, Update, list_and_watch};
 
+use super::egress_ips::{EGRESS_IPS_PATH, wait_for_crd};
 use crate::objects::Object;
 use crate::resources::Resource;
 use crate::store::ApiUpdate;
@@ -31,11 +33,6 @@ pub(crate) async fn run<Input: From<ApiUpdate> + Send>(
             move |it| wrap(it).into(),
         )
     };
-    let custom = |path, wrap: fn(Update<Resource>) -> ApiUpdate| {
-        list_and_watch(api.clone(), Collection::paged(path), engine.clone(), move |it| {
-            wrap(it).into()
-        })
-    };
     tokio::join!(
         list_and_watch(api.clone(), Collection::paged("/api/v1/services"), engine.clone(), |it| {
             ApiUpdate::Services(it).into()
@@ -46,8 +43,40 @@ pub(crate) async fn run<Input: From<ApiUpdate> + Send>(
         list_and_watch(api.clone(), own_node, engine.clone(), |it| ApiUpdate::Node(it).into()),
         metadata(own_pods, ApiUpdate::Pods),
         metadata(Collection::paged("/api/v1/namespaces"), ApiUpdate::Namespaces),
-        custom("/apis/weft.io/v1alpha1/addresspools", ApiUpdate::Pools),
-        custom("/apis/weft.io/v1alpha1/bgprouters", ApiUpdate::Routers),
-        custom("/apis/weft.io/v1alpha1/egressips", ApiUpdate::EgressIps),
+        watch_custom_resources(&api, &engine),
     );
+}
+
+/// Watches weft's custom resources. A watch retries a missing CRD only once a minute, so the watches
+/// are restarted as soon as the CRD of EgressIPs appears.
+async fn watch_custom_resources<Input: From<ApiUpdate> + Send>(
+    api: &ObservedClient,
+    engine: &Sender<Input>,
+) {
+    loop {
+        let crd_missing = &Notify::new();
+        let custom = |path, wrap: fn(Update<Resource>) -> ApiUpdate| {
+            list_and_watch(api.clone(), Collection::paged(path), engine.clone(), move |update| {
+                if path == EGRESS_IPS_PATH && matches!(update, Update::Failed(Failure::Absent)) {
+                    crd_missing.notify_one();
+                }
+                wrap(update).into()
+            })
+        };
+        let watches = async {
+            tokio::join!(
+                custom("/apis/weft.io/v1alpha1/addresspools", ApiUpdate::Pools),
+                custom("/apis/weft.io/v1alpha1/bgprouters", ApiUpdate::Routers),
+                custom(EGRESS_IPS_PATH, ApiUpdate::EgressIps),
+            );
+        };
+        let crd_installed = async {
+            crd_missing.notified().await;
+            wait_for_crd(api).await;
+        };
+        tokio::select! {
+            () = watches => return,
+            () = crd_installed => {}
+        }
+    }
 }

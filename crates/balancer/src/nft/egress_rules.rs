@@ -1,6 +1,10 @@
 //! The rules that give a pod's connections its egress IP.
+//!
+//! Connections that they do not translate go on to the data plane's egress guard, which drops those
+//! of selected and unknown pods. These rules may outlive the agent, so they pass unknown pods.
 
 use ipnet::IpNet;
+use weft_dataplane::NO_EGRESS_IP_PRIORITY;
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::table::{ChainSpec, Table};
 use weft_netlink::uapi::*;
@@ -22,11 +26,12 @@ pub(super) fn egress_chains(
     if !all.iter().any(|it| Family::of(it.address) == family) {
         return Vec::new();
     }
-    let exempt = |cidrs: &[IpNet]| -> Vec<Rule> {
-        let own = cidrs.iter().filter(|it| Family::of_net(it) == family);
-        own.map(|it| Rule::default().destination(*it).verdict(NF_ACCEPT, None)).collect()
+    let to_each = |cidrs: &[IpNet], action: &dyn Fn(Rule) -> Rule| -> Vec<Rule> {
+        let own = cidrs.iter().filter(|cidr| Family::of_net(cidr) == family);
+        own.map(|cidr| action(Rule::default().destination(*cidr))).collect()
     };
-    let mut classify = exempt(exempt_cidrs);
+    let pass_guard = |rule: Rule| rule.set_priority(NO_EGRESS_IP_PRIORITY).verdict(NF_ACCEPT, None);
+    let mut classify = to_each(exempt_cidrs, &|rule| rule.verdict(NF_ACCEPT, None));
     classify.extend([
         Rule::default()
             .load_address(false, family, REG)
@@ -37,8 +42,6 @@ pub(super) fn egress_chains(
             .lookup(&table.set_name(POD_CLASSES), REG, Some(REG))
             .store_priority()
             .goto("egress-class"),
-        // The pod may need an egress IP. It retransmits the packet once the agent has classified it.
-        Rule::default().verdict(NF_DROP, None),
     ]);
     let leaving = Rule::default().iif_group(POD_GROUP).not_oif_prefix(BRIDGE).goto("egress");
     let mut chains = vec![
@@ -56,10 +59,12 @@ pub(super) fn egress_chains(
     for nat in own {
         let [select, translate] = ["egress", "snat"].map(|it| format!("{it}-{:08x}", nat.class));
         dispatch.push(in_class(nat.class).goto(&select));
-        let mut rules = exempt(&nat.excluded);
-        let destinations = nat.destinations.iter().filter(|it| Family::of_net(it) == family);
-        rules.extend(destinations.map(|it| Rule::default().destination(*it).goto(&translate)));
-        rules.extend(nat.destinations.is_empty().then(|| Rule::default().goto(&translate)));
+        let mut rules = to_each(&nat.excluded, &pass_guard);
+        rules.extend(to_each(&nat.destinations, &|rule| rule.goto(&translate)));
+        rules.push(match nat.destinations[..] {
+            [] => Rule::default().goto(&translate),
+            _ => pass_guard(Rule::default()),
+        });
         chains
             .extend([ChainSpec::new(&select, rules), ChainSpec::new(&translate, snat_rules(nat))]);
     }

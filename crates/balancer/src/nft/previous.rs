@@ -14,7 +14,7 @@ use weft_netlink::socket::NetlinkError;
 use weft_proto::Family;
 
 use super::TABLE;
-use super::sets::{CLAIMED, GATEWAYS, RING, encode_node};
+use super::sets::{CLAIMED, GATEWAYS, POD_CLASSES, RING, encode_node};
 use crate::cluster::{ClusterView, SETTLING_PERIOD};
 use crate::plan::frontends::ServiceAddress;
 
@@ -23,6 +23,8 @@ use crate::plan::frontends::ServiceAddress;
 pub(crate) struct PreviousRules {
     /// The addresses in the set [`CLAIMED`].
     pub claimed: BTreeSet<IpAddr>,
+    /// Whether the map [`POD_CLASSES`] has elements.
+    pub classifies_pods: bool,
     /// The node numbers in the map [`GATEWAYS`].
     gateways: BTreeSet<[u8; 4]>,
     /// Pairs of a virtual IP and a node with one of its endpoints.
@@ -38,6 +40,7 @@ impl PreviousRules {
             let mut table = Table::open(family.af_number(), TABLE, Vec::new())?;
             let keys = table.read_keys_of_all_generations(CLAIMED)?;
             rules.claimed.extend(keys.iter().filter_map(|key| ip(key)));
+            rules.classifies_pods |= !table.read_keys_of_all_generations(POD_CLASSES)?.is_empty();
             let keys = table.read_keys_of_all_generations(GATEWAYS)?;
             rules.gateways.extend(keys.iter().filter_map(|key| key.last_chunk().copied()));
             let keys = table.read_keys_of_all_generations(RING)?;

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 use weft_layer2::{Holder, NodeKey};
+use weft_proto::Family;
 use weft_proto::api::Reason;
 
 use super::Context;
@@ -13,7 +14,7 @@ use super::addresses::VirtualIps;
 use crate::cluster::ClusterView;
 use crate::objects::{Metadata, oldest_first};
 use crate::problem::{Problem, Subject};
-use crate::resources::{Egress, Resource};
+use crate::resources::{Egress, Resource, Selector};
 use crate::settings::PORT_BLOCKS;
 
 /// The class of the pods that no EgressIP selects.
@@ -40,7 +41,7 @@ pub(crate) struct SourceNat {
     pub excluded: Vec<IpNet>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct EgressPlan {
     pub rules: Vec<SourceNat>,
     /// The class of each veth. A pod without one cannot connect to the outside yet.
@@ -49,13 +50,11 @@ pub(crate) struct EgressPlan {
     pub remote_shares: Vec<(IpAddr, RangeInclusive<u8>, NodeKey)>,
     /// The new `status.portShares` of the EgressIPs in which this node takes or frees a share.
     pub share_updates: Vec<(Metadata, Vec<String>)>,
-    /// The destinations outside the pod CIDRs to which no egress IP applies.
-    exempt: Vec<IpNet>,
 }
 
 /// A valid EgressIP.
-struct Policy<'a> {
-    class: u32,
+pub(super) struct Policy<'a> {
+    pub class: u32,
     object: &'a Resource,
     spec: &'a Egress,
 }
@@ -66,18 +65,10 @@ pub(crate) fn plan_egress(
     attachments: &[Attachment],
     problems: &mut Vec<Problem>,
 ) -> EgressPlan {
-    let policies =
-        oldest_first(&context.objects.egress_ips).into_iter().filter_map(|(name, object)| {
-            // An odd number is never `DEFAULT_CLASS`.
-            let class = NodeKey::of(name).score(0) as u32 | 1;
-            Some(Policy { class, object, spec: context.settings.egress_ips.get(name)? })
-        });
-    let (policies, mut plan) = (Vec::from_iter(policies), EgressPlan::default());
+    let (policies, mut plan) = (valid_policies(context), EgressPlan::default());
     if policies.is_empty() {
         return plan;
     }
-    plan.exempt = context.cluster.node_addresses().into_iter().map(IpNet::from).collect();
-    plan.exempt.extend(&context.config.no_masquerade_cidrs);
     for attachment in attachments {
         let class = classify(context, &policies, attachment, problems);
         plan.classes.extend(class.map(|it| (attachment.veth.clone(), it)));
@@ -89,24 +80,51 @@ pub(crate) fn plan_egress(
     plan
 }
 
+/// Returns the valid EgressIPs, oldest first.
+pub(super) fn valid_policies(context: Context<'_>) -> Vec<Policy<'_>> {
+    let policies =
+        oldest_first(&context.objects.egress_ips).into_iter().filter_map(|(name, object)| {
+            // An odd number is never `DEFAULT_CLASS`.
+            let class = NodeKey::of(name).score(0) as u32 | 1;
+            Some(Policy { class, object, spec: context.settings.egress_ips.get(name)? })
+        });
+    policies.collect()
+}
+
+/// Returns whether both selectors match a pod, or `None` if its labels are needed and unknown.
+pub(super) fn is_selected(
+    context: Context<'_>,
+    namespace_selector: &Selector,
+    pod_selector: &Selector,
+    attachment: &Attachment,
+) -> Option<bool> {
+    let Some(key) = &attachment.pod else { return Some(false) };
+    let (namespace, _) = key.split_once('/')?;
+    if !namespace_selector.matches(&context.objects.namespaces.get(namespace)?.metadata.labels) {
+        return Some(false);
+    }
+    if *pod_selector == Selector::default() {
+        return Some(true);
+    }
+    let pod = &context.objects.pods.get(key)?.metadata;
+    let is_same_pod = attachment.uid.as_deref().is_none_or(|uid| uid == pod.runtime_uid());
+    is_same_pod.then(|| pod_selector.matches(&pod.labels))
+}
+
 /// Returns a pod's class, or `None` if its labels are needed and unknown.
-fn classify(
+pub(super) fn classify(
     context: Context<'_>,
     policies: &[Policy<'_>],
     attachment: &Attachment,
     problems: &mut Vec<Problem>,
 ) -> Option<u32> {
-    let Some(key) = &attachment.pod else { return Some(DEFAULT_CLASS) };
-    let (namespace, _) = key.split_once('/')?;
-    let labels = &context.objects.namespaces.get(namespace)?.metadata.labels;
-    let pod = context.objects.pods.get(key).map(|it| &it.metadata);
-    let pod =
-        pod.filter(|pod| attachment.uid.as_deref().is_none_or(|uid| uid == pod.runtime_uid()));
-    for policy in policies.iter().filter(|it| it.spec.namespace_selector.matches(labels)) {
-        let selector = &policy.spec.pod_selector;
-        if *selector != crate::resources::Selector::default() && !selector.matches(&pod?.labels) {
+    for policy in policies {
+        let Egress { namespace_selector, pod_selector, .. } = policy.spec;
+        if !is_selected(context, namespace_selector, pod_selector, attachment)? {
             continue;
         }
+        let (namespace, _) = attachment.pod.as_ref()?.split_once('/')?;
+        let labels = context.objects.namespace_labels(namespace);
         let mut pools = policy.spec.addresses.iter().filter_map(|it| context.settings.pool_of(*it));
         match pools.find(|(_, pool)| !pool.admits_namespace(namespace, labels)) {
             Some((name, _)) => problems.push(policy.problem(&format!(
@@ -119,21 +137,20 @@ fn classify(
 }
 
 impl EgressPlan {
-    /// Returns the egress IP of a new connection from the pod behind `veth` to an address outside the
-    /// pod CIDRs, or why the connection is dropped.
-    pub(crate) fn source_for(&self, veth: &str, to: IpAddr) -> Result<Option<IpAddr>, String> {
+    /// Returns the egress IP of a new connection that the egress guard holds, or why it is dropped.
+    pub(crate) fn source_for_held_pod(
+        &self,
+        veth: &str,
+        to: IpAddr,
+    ) -> Result<Option<IpAddr>, String> {
         let contains = |cidrs: &[IpNet]| cidrs.iter().any(|it| it.contains(&to));
-        let mut rules =
-            self.rules.iter().filter(|it| it.address.is_ipv6() == to.is_ipv6()).peekable();
-        if rules.peek().is_none() || contains(&self.exempt) {
-            return Ok(None);
-        }
-        let class = self
-            .classes
-            .get(veth)
-            .ok_or("the pod may need an egress IP, but this node does not know its labels yet")?;
-        let rule = rules.find(|it| {
+        let class = self.classes.get(veth).filter(|class| **class != DEFAULT_CLASS).ok_or(
+            "the pod may need an egress IP, but this node does not know its labels yet, or its \
+             EgressIP is invalid",
+        )?;
+        let rule = self.rules.iter().find(|it| {
             it.class == *class
+                && it.address.is_ipv6() == to.is_ipv6()
                 && !contains(&it.excluded)
                 && (it.destinations.is_empty() || contains(&it.destinations))
         });
@@ -198,6 +215,10 @@ impl EgressPlan {
 }
 
 impl Policy<'_> {
+    pub(super) fn covers(&self, family: Family) -> bool {
+        self.spec.addresses.iter().any(|address| Family::of(*address) == family)
+    }
+
     fn problem(&self, why: &str) -> Problem {
         Subject::new("EgressIP", &self.object.metadata).problem(Reason::EgressIpBlocked, why)
     }

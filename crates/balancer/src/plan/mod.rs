@@ -4,6 +4,7 @@ pub(crate) mod addresses;
 pub(crate) mod buckets;
 pub(crate) mod egress;
 pub(crate) mod frontends;
+pub(crate) mod guard;
 pub(crate) mod lan;
 pub(crate) mod routes;
 

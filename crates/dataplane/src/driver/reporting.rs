@@ -36,6 +36,7 @@ impl Driver {
         report.usable_addresses = facts::usable_addresses(&self.cache.observed.host);
         report.uplink_failures = facts::uplink_failures(&self.cache.observed);
         report.lightweight = self.config.lightweight;
+        report.holds_new_pods = self.target.guard.holds_new_pods();
         report.firewall.clone_from(&self.diagnostics.firewall);
     }
 }

@@ -10,6 +10,7 @@ use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ, POD_GROUP, RELAY_MARK, VXLAN, WIREGUARD};
 
+use super::egress_guard::GuardRules;
 use super::spec::{AddRule, ChainSpec, ElementKey, Elements, RuleSpec, Ruleset, SETS, net};
 use crate::DataplaneConfig;
 use crate::desired::condition;
@@ -65,6 +66,8 @@ pub(crate) struct RulesetParams<'a> {
     pub overlay: Option<Ipv4Addr>,
     /// The node's underlay addresses, which are the destinations of incoming tunnel packets.
     pub underlay: &'a [IpAddr],
+    /// The egress connections that the load balancer wants dropped.
+    pub guard: &'a GuardRules,
     /// Ports and other node settings.
     pub config: &'a DataplaneConfig,
 }
@@ -91,13 +94,15 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
     let invalid = has_exemptions.then_some(&(egress::INVALID_CHAIN, None));
     let queue = params.config.handover_queue;
     let first_packets = if queue.is_some() { first_packet::CHAINS } else { &[] };
-    for (name, hook) in CHAINS.iter().chain(more).chain(busy).chain(invalid).chain(first_packets) {
+    let guards = params.guard.chains();
+    let optional = more.iter().chain(busy).chain(invalid).chain(first_packets).chain(&guards);
+    for (name, hook) in CHAINS.iter().chain(optional) {
         let hook =
             hook.map(|(kind, hook, priority)| Hook { kind: kind.to_owned(), hook, priority });
         let chain = Chain { hook, rules: Vec::new() };
         out.table.chains.insert((*name).to_owned(), chain);
     }
-    for spec in SETS.iter().chain(traffic::SETS) {
+    for spec in SETS.iter().chain(traffic::SETS).chain(params.guard.sets()) {
         let kind = SetType { key: spec.key_len(), data: spec.data_len };
         out.table.sets.insert(spec.name.to_owned(), kind);
     }
@@ -131,6 +136,7 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
     if host_ports {
         add_host_port_rules(params.node_addresses, params.overlay, &mut add);
     }
+    params.guard.add_rules(&[ranges, &params.config.no_masquerade_cidrs].concat(), &mut add);
     snat_kube_proxy_marked(params.overlay, &mut add);
     egress::masquerade(ranges, params.tunnel_ports().collect(), params.config, &mut add);
     egress::masquerade_into_tunnel(ranges, &mut add);

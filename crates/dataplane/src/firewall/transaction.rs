@@ -3,14 +3,14 @@
 use weft_proto::names::NFT_TABLE;
 
 use super::spec::{ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
-use super::traffic;
+use super::{egress_guard, traffic};
 use weft_netlink::codec::{Writer, attr, be32, text};
 use weft_netlink::nft::batch::{
     Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
     read_chains, write_chain, write_table_query,
 };
 use weft_netlink::nft::fib;
-use weft_netlink::nft::types::SetType;
+use weft_netlink::nft::types::{IFNAME, SetType};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 
@@ -34,7 +34,9 @@ pub(crate) fn replace(
     batch.remove_table();
     batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
     let mut ids = 1..;
-    for (spec, id) in SETS.iter().zip(&mut ids) {
+    let guard_sets =
+        egress_guard::SETS.iter().filter(|spec| ruleset.table.sets.contains_key(spec.name));
+    for (spec, id) in SETS.iter().chain(guard_sets).zip(&mut ids) {
         let flags = if spec.data_len > 0 { NFT_SET_MAP } else { 0 };
         batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| new_set(w, spec, id, flags));
     }
@@ -130,6 +132,10 @@ fn new_set(w: &mut Writer, spec: &SetSpec, id: u32, flags: u32) {
         w.attr_be32(7, spec.data_len);
     }
     w.attr_be32(10, id);
+    if spec.key_type == IFNAME {
+        // Tell `nft list` that the key is in host byte order.
+        w.attr(NFTA_SET_USERDATA, &[&[0, 4][..], &1_u32.to_ne_bytes()].concat());
+    }
 }
 
 /// Reads weft's table from the kernel.
@@ -151,7 +157,8 @@ fn observe_once(socket: &mut NetlinkSocket) -> Result<ObservedRules, NetlinkErro
             out.table.sets.insert(name, SetType { key: number(5), data: number(7) });
         }
     }))?;
-    for spec in SETS.iter().filter(|spec| out.table.sets.contains_key(spec.name)) {
+    let filled_by_agent = SETS.iter().chain(egress_guard::SETS);
+    for spec in filled_by_agent.filter(|spec| out.table.sets.contains_key(spec.name)) {
         for_each_element(socket, NFT_TABLE, spec.name, |element| {
             let Some(key) = attr(element, 1).and_then(|k| attr(k, 1)) else { return };
             let value = attr(element, 2).and_then(|v| attr(v, 1)).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Egress IPs.
 
-use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, UdpSocket};
 
 use anyhow::ensure;
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ pub(super) fn configure(lab: &Lab, ip: DualIp) -> Result<EchoServer> {
     Ok(server)
 }
 
-fn wait_source(client: &Netns, expected: DualIp) -> Result {
+pub(super) fn wait_source(client: &Netns, expected: DualIp) -> Result {
     for (to, transport) in
         outside_servers()?.into_iter().flat_map(|to| [(to, Transport::Tcp), (to, Transport::Udp)])
     {
@@ -82,14 +82,17 @@ fn connections_survive_a_power_cut_of_the_owner() -> Result {
 
 #[test]
 fn no_first_packet_of_a_new_pod_leaves_with_another_address() -> Result {
+    const ROUNDS: usize = 20;
+    const FLOWS: usize = 200;
     let lab = Lab::start(&[])?;
     let _server = configure(&lab, EGRESS_IP)?;
+    // A retransmission has two bytes of payload.
     let rules = format!(
-        "udp dport 9 ip saddr {0} counter name right; udp dport 9 ip saddr != {0} counter name wrong",
+        "udp dport 9 udp length 10 ip saddr {0} counter name retransmitted; udp dport 9 ip saddr != {0} counter name wrong",
         EGRESS_IP.0[0]
     );
-    lab.outside().exec(&["nft", &format!("table ip seen {{ counter right {{}}; counter wrong {{}}; chain input {{ type filter hook input priority 0; {rules}; }}; }}")])?;
-    for (round, node) in (0..20).zip(ALL_NODES.into_iter().cycle()) {
+    lab.outside().exec(&["nft", &format!("table ip seen {{ counter retransmitted {{}}; counter wrong {{}}; chain input {{ type filter hook input priority 0; {rules}; }}; }}")])?;
+    for (round, node) in (0..ROUNDS).zip(ALL_NODES.into_iter().cycle()) {
         let plan = lab.node(node).sandbox()?;
         let name = plan.name.clone();
         // In every other round, the agent learns the pod's labels only after it has sent packets.
@@ -97,19 +100,17 @@ fn no_first_packet_of_a_new_pod_leaves_with_another_address() -> Result {
             put_pod(&lab, &name, node, "client")?;
         }
         let pod = Pod::attach(lab.node(node).shim(), plan)?;
-        pod.netns().run(|| {
-            (0..500).try_for_each(|_| {
-                std::net::UdpSocket::bind("0.0.0.0:0")?
-                    .send_to(b"?", (OUTSIDE_IP.0[0], 9))
-                    .map(drop)
-            })
-        })??;
+        let send = |socket: &UdpSocket, data: &[u8]| socket.send_to(data, (OUTSIDE_IP.0[0], 9));
+        let open_flow = |_| {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            send(&socket, b"?").map(|_| socket)
+        };
+        let flows =
+            pod.netns().run(|| (0..FLOWS).map(open_flow).collect::<io::Result<Vec<_>>>())??;
         put_pod(&lab, &name, node, "client")?;
         wait_source(&pod.netns(), EGRESS_IP)?;
-        // All earlier packets may have been dropped. This one proves that the counters work.
-        pod.netns().run(|| {
-            std::net::UdpSocket::bind("0.0.0.0:0")?.send_to(b"?", (OUTSIDE_IP.0[0], 9))
-        })??;
+        // The first packets may have been dropped, but every flow must work from now on.
+        flows.iter().try_for_each(|socket| send(socket, b"??").map(drop))?;
         pod.detach()?;
     }
     let count = |name| -> Result<Value> {
@@ -121,11 +122,13 @@ fn no_first_packet_of_a_new_pod_leaves_with_another_address() -> Result {
         ])?)?;
         Ok(listing["nftables"][1]["counter"]["packets"].clone())
     };
-    let (right, wrong) = (count("right")?, count("wrong")?);
-    println!(
-        "of 10000 first packets and 20 later ones, {right} left with the egress IP and {wrong} with another address"
-    );
-    ensure!(wrong == 0 && right != 0);
+    wait_until("all retransmissions to arrive with the egress IP", WAIT_TIMEOUT, || {
+        let arrived = count("retransmitted")?;
+        ensure!(arrived == ROUNDS * FLOWS, "{arrived} have arrived");
+        Ok(true)
+    })?;
+    let wrong = count("wrong")?;
+    ensure!(wrong == 0, "{wrong} packets have left with another address");
     Ok(())
 }
 
@@ -196,9 +199,7 @@ fn a_shortage_of_source_ports_is_reported() -> Result {
     let _server = configure(&lab, EGRESS_IP)?;
     lab.pods[1].netns().run(|| {
         (20_000..24_000).try_for_each(|port| {
-            std::net::UdpSocket::bind(("0.0.0.0", port))?
-                .send_to(b"?", (OUTSIDE_IP.0[0], 9))
-                .map(drop)
+            UdpSocket::bind(("0.0.0.0", port))?.send_to(b"?", (OUTSIDE_IP.0[0], 9)).map(drop)
         })
     })??;
     let message = wait_condition(lab.node(2), &Reason::EgressPortsLow)?.message;

@@ -4,6 +4,7 @@
 mod api_vip;
 mod bgp;
 mod egress;
+mod egress_guard;
 mod failover;
 mod forwarding;
 pub(crate) mod lab;

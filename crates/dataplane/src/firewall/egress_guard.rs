@@ -1,0 +1,191 @@
+//! Drops the egress connections that must not get the node's address.
+//!
+//! The load balancer decides which those are, but the rules are in the table that masquerades. They
+//! therefore exist whenever masquerading does, whatever has happened to the load balancer's tables.
+//! An older agent replaces this table as a whole, so a rollback removes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use weft_netlink::nft::expr::{REG, Rule, ifname, octets};
+use weft_netlink::nft::types::{IFNAME, IPV4, IPV6, PORT, PROTO, concat};
+use weft_netlink::uapi::*;
+use weft_proto::Family;
+use weft_proto::names::{BRIDGE, POD_GROUP};
+
+use super::spec::{AddRule, ChainSpec, ElementKey, Elements, SetSpec, Table, set};
+
+/// The tc priority with which the load balancer's rules let a packet pass the guard: the pod's
+/// EgressIP does not cover its destination. A pod cannot set it, because its veth resets the priority.
+pub const NO_EGRESS_IP_PRIORITY: u32 = 6785 << 16;
+/// Chain priority after the SNAT to egress IPs, and before all masquerading. A NAT chain sees only
+/// the connections that no earlier one has translated.
+const PRIORITY_AFTER_EGRESS_IPS: i32 = NF_IP_PRI_NAT_SRC - 5;
+const PRIORITY_AFTER_SNAT: i32 = NF_IP_PRI_NAT_SRC + 2;
+
+const HOLD_CHAIN: &str = "egress-guard";
+const ROUTER_CHAIN: &str = "router-guard";
+
+/// The sets of the guard. They exist only while it has rules.
+pub(super) const SETS: &[SetSpec] = &[
+    set("released4", concat(&[IFNAME]), &[16]),
+    set("released6", concat(&[IFNAME]), &[16]),
+    set("nodes4", IPV4, &[4]),
+    set("nodes6", IPV6, &[16]),
+    set("routers4", concat(&[IPV4, PROTO, PORT]), &[4, 4, 4]),
+    set("routers6", concat(&[IPV6, PROTO, PORT]), &[16, 4, 4]),
+];
+
+/// The names of one IP family's chain and sets.
+struct Names {
+    chain: &'static str,
+    released: &'static str,
+    nodes: &'static str,
+    routers: &'static str,
+}
+
+fn names(family: Family) -> Names {
+    let [chain, released, nodes, routers] = match family {
+        Family::V4 => ["hold4", "released4", "nodes4", "routers4"],
+        Family::V6 => ["hold6", "released6", "nodes6", "routers6"],
+    };
+    Names { chain, released, nodes, routers }
+}
+
+/// The egress connections to drop. The default drops none, and needs no rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EgressGuard {
+    /// The IP families in which pods may need an egress IP, each with the veths of the pods that are
+    /// known to need none. New connections from other pods are dropped unless they get an egress IP.
+    pub released_veths: BTreeMap<Family, BTreeSet<String>>,
+    /// The nodes' addresses, which all pods may reach without an egress IP.
+    pub nodes: BTreeSet<IpAddr>,
+    /// The IP protocols and ports at which routers identify this node by its address.
+    pub router_ports: BTreeSet<(u8, SocketAddr)>,
+}
+
+impl EgressGuard {
+    /// Returns true if a connection from the pod behind `veth` to an external address needs the
+    /// load balancer's rules to pass.
+    pub fn holds(&self, veth: &str, to: IpAddr) -> bool {
+        let released = self.released_veths.get(&Family::of(to));
+        released.is_some_and(|veths| !veths.contains(veth)) && !self.nodes.contains(&to)
+    }
+}
+
+/// An [`EgressGuard`] in the form in which it is written to the kernel and read back.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct GuardRules {
+    held_families: Vec<Family>,
+    pub elements: Elements,
+}
+
+impl GuardRules {
+    pub(crate) fn new(guard: &EgressGuard) -> Self {
+        let mut keys: Vec<ElementKey> = Vec::new();
+        for (family, veths) in &guard.released_veths {
+            let Names { released, nodes, .. } = names(*family);
+            keys.extend(veths.iter().map(|veth| (released, ifname(veth).to_vec())));
+            let addresses = guard.nodes.iter().filter(|node| Family::of(**node) == *family);
+            keys.extend(addresses.map(|node| (nodes, octets(*node))));
+        }
+        for (protocol, router) in &guard.router_ports {
+            let [high, low] = router.port().to_be_bytes();
+            let key = [&octets(router.ip())[..], &[*protocol, 0, 0, 0, high, low, 0, 0]].concat();
+            keys.push((names(Family::of(router.ip())).routers, key));
+        }
+        Self {
+            held_families: guard.released_veths.keys().copied().collect(),
+            elements: keys.into_iter().map(|key| (key, Vec::new())).collect(),
+        }
+    }
+
+    /// Returns the guard that applies until the load balancer has read its objects: that of the
+    /// previous run. Without a previous table, any pod may need an egress IP.
+    pub(crate) fn adopt(observed: &Table, observed_elements: &Elements) -> Self {
+        let chains = &observed.chains;
+        let is_held =
+            |family: &Family| chains.is_empty() || chains.contains_key(names(*family).chain);
+        let mut elements = observed_elements.clone();
+        elements.retain(|key, _| is_guard_element(key));
+        Self { held_families: Family::ALL.into_iter().filter(is_held).collect(), elements }
+    }
+
+    /// Returns true if the guard drops the connections of pods that it does not know.
+    pub(crate) fn holds_new_pods(&self) -> bool {
+        !self.held_families.is_empty()
+    }
+
+    /// Returns true if both guards need the same chains, and differ at most in their elements.
+    pub(crate) fn has_same_chains(&self, other: &Self) -> bool {
+        self.chains() == other.chains()
+    }
+
+    fn has_routers(&self) -> bool {
+        let sets = Family::ALL.map(|family| names(family).routers);
+        self.elements.keys().any(|(set, _)| sets.contains(set))
+    }
+
+    pub(super) fn chains(&self) -> Vec<ChainSpec> {
+        let mut chains: Vec<ChainSpec> =
+            self.held_families.iter().map(|family| (names(*family).chain, None)).collect();
+        if self.holds_new_pods() {
+            chains
+                .push((HOLD_CHAIN, Some(("nat", NF_INET_POST_ROUTING, PRIORITY_AFTER_EGRESS_IPS))));
+        }
+        if self.has_routers() {
+            chains
+                .push((ROUTER_CHAIN, Some(("filter", NF_INET_POST_ROUTING, PRIORITY_AFTER_SNAT))));
+        }
+        chains
+    }
+
+    pub(super) fn sets(&self) -> &'static [SetSpec] {
+        if self.holds_new_pods() || !self.elements.is_empty() { SETS } else { &[] }
+    }
+
+    /// Adds the rules. No egress IP applies to the destinations in `exempt`.
+    pub(super) fn add_rules(&self, exempt: &[IpNet], add: &mut AddRule<'_>) {
+        for &family in &self.held_families {
+            let Names { chain, released, nodes, .. } = names(family);
+            let leaving =
+                Rule::default().family(family).iif_group(POD_GROUP).not_oif_prefix(BRIDGE);
+            add(HOLD_CHAIN, leaving.goto(chain));
+            let in_family = || Rule::default().family(family);
+            let mut passing = vec![
+                Rule::default().has_priority(NO_EGRESS_IP_PRIORITY).set_priority(0),
+                Rule::default().load_iif(REG).lookup(released, REG, None),
+                in_family().load_address(false, family, REG).lookup(nodes, REG, None),
+            ];
+            let cidrs = exempt.iter().filter(|cidr| Family::of_net(cidr) == family);
+            passing.extend(cidrs.map(|cidr| in_family().destination(*cidr)));
+            for rule in passing {
+                add(chain, rule.verdict(NF_ACCEPT, None));
+            }
+            add(chain, Rule::default().verdict(NF_DROP, None));
+        }
+        if self.has_routers() {
+            Family::ALL.into_iter().for_each(|family| add_router_rules(family, add));
+        }
+    }
+}
+
+/// Drops the packets to a router's ports that come from a pod with SNAT, or through a Service. All
+/// packets are checked, because a pod may have connected before the router was configured.
+fn add_router_rules(family: Family, add: &mut AddRule<'_>) {
+    let words = u32::from(family.bits()) / 32;
+    for translated in [Rule::default().was_snat().iif_prefix(BRIDGE), Rule::default().was_dnat()] {
+        let to_router = translated
+            .family(family)
+            .load_address(false, family, REG)
+            .load_l4proto(REG + words)
+            .load_dport(REG + words + 1)
+            .lookup(names(family).routers, REG, None);
+        add(ROUTER_CHAIN, to_router.verdict(NF_DROP, None));
+    }
+}
+
+pub(crate) fn is_guard_element((set, _): &ElementKey) -> bool {
+    SETS.iter().any(|spec| spec.name == *set)
+}
