@@ -36,6 +36,11 @@ const CONNTRACK_SYSCTLS: [&str; 4] = [
     "net.netfilter.nf_conntrack_tcp_ignore_invalid_rst",
 ];
 
+const NO_SERVICE_PROXY_MESSAGE: &str = "no service proxy on this node, unless kube-proxy runs; if \
+    the node stays in use, start kube-proxy: see docs/services.md, \"Go back to kube-proxy\"";
+const LOAD_BALANCER_OBJECTS_MESSAGE: &str = "the EXTERNAL-IP of LoadBalancer Services, and weft's \
+    CRDs with their objects; if you remove weft from all nodes, see docs/install.md, \"Remove weft\"";
+
 /// Removes weft's kernel objects and host directories from this machine, and weft's annotations
 /// from its Node if the API server is reachable. Reports whatever remains, with the command that
 /// removes it.
@@ -104,6 +109,7 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
     // This comes after the Node, because the API server may be reachable only through its Service.
     if weft_services::remove(config)? {
         report.removed.push("nftables table for Services".to_owned());
+        report.left.push(NO_SERVICE_PROXY_MESSAGE.to_owned());
     }
     if weft_diagnose::flows::history::remove(config)? {
         report.removed.push("nftables tables of the flow history".to_owned());
@@ -111,14 +117,36 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
     if weft_multicast::remove(config)? {
         report.removed.push("nftables tables for multicast".to_owned());
     }
+    if weft_balancer::was_on(config) {
+        report.left.push(LOAD_BALANCER_OBJECTS_MESSAGE.to_owned());
+    }
     if weft_balancer::remove(config)? {
         report.removed.push("nftables tables of the load balancer".to_owned());
     }
+    remove_remaining_tables(&mut report)?;
     for dir in own_directories(config) {
         files::remove_dir(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
         report.removed.push(dir.display().to_string());
     }
     Ok(report)
+}
+
+/// Removes the `weft*` tables that no feature of this version has removed. Those of `agent api-vip`
+/// stay, because that process runs apart from the agent, and the cluster may depend on its address.
+fn remove_remaining_tables(report: &mut CleanupReport) -> Result<()> {
+    for table in weft_dataplane::list_weft_tables().context("cannot list the nftables tables")? {
+        if table.serves_api_vip() {
+            report.left.push(format!(
+                "nftables table {table}, which `agent api-vip` removes when it stops; if that \
+                 process no longer runs: {}",
+                table.delete_command()
+            ));
+            continue;
+        }
+        table.delete().with_context(|| format!("cannot remove the nftables table {table}"))?;
+        report.removed.push(format!("nftables table {table}"));
+    }
+    Ok(())
 }
 
 /// Lists what [`cleanup`] would remove, without changing anything.

@@ -5,16 +5,21 @@ use weft_proto::names::{NFT_TABLE, RT_PROTOCOL};
 
 use super::facts::is_weft_device;
 use crate::foreign::forward_chains;
+use crate::foreign::weft_tables::WeftTable;
 use weft_netlink::codec::{attr, attr_u32, text, u16_at, u32_at};
 use weft_netlink::nft::batch::is_for_table;
 use weft_netlink::route::Route;
 use weft_netlink::socket_filter::STATIC_STATES;
 use weft_netlink::uapi::*;
 
-/// Returns true if an nftables event concerns weft's table, or foreign chains that may drop pod
-/// traffic.
+/// Returns true if an nftables event concerns weft's table, a table of another version of weft, or
+/// foreign chains that may drop pod traffic.
 pub fn is_relevant_nft_event(kind: u16, payload: &[u8]) -> bool {
-    forward_chains::is_relevant_event(kind as u8, payload) || is_for_table(payload, NFT_TABLE)
+    let is_unknown_table = [NFT_MSG_NEWTABLE, NFT_MSG_DELTABLE].contains(&(kind as u8))
+        && WeftTable::parse(payload).is_some_and(|table| table.is_unknown());
+    forward_chains::is_relevant_event(kind as u8, payload)
+        || is_for_table(payload, NFT_TABLE)
+        || is_unknown_table
 }
 
 /// Returns true if an rtnetlink event requires a reconcile. `devices` holds the indexes of the

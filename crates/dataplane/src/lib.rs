@@ -60,6 +60,7 @@ pub use firewall::egress::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
 pub use firewall::egress_guard::{EgressGuard, NO_EGRESS_IP_PRIORITY};
 pub use firewall::first_packet::{FIRST_REQUEST_PRIORITY, SELECTION_CHAIN_PRIORITY};
 pub use firewall::traffic::{Traffic, TrafficReader};
+pub use foreign::weft_tables::{WeftTable, list_weft_tables};
 pub use handle::{Dataplane, DataplaneHandle};
 pub use hints::RETRY_HINT;
 use ipnet::IpNet;

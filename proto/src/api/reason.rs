@@ -168,6 +168,7 @@ reasons! {
         StrictRpFilter,
         TakeoverClash,
         TakeoverUnfinished,
+        UnknownTable,
         UnknownVariable,
         VirtualIpConflict,
         VirtualIpUnannounced,

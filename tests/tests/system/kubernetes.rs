@@ -99,7 +99,7 @@ fn five_nodes_that_start_together_bootstrap_one_cluster() -> Result {
 }
 
 /// Stops the node's agent, runs `agent cleanup` and returns its output.
-fn run_cleanup(node: &mut Node) -> Result<String> {
+pub(crate) fn run_cleanup(node: &mut Node) -> Result<String> {
     node.terminate()?;
     let output = node.netns().run(|| node.spec().command().arg("cleanup").output())??;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

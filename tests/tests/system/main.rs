@@ -43,6 +43,7 @@ mod kubernetes_addresses;
 mod kubernetes_api_access;
 mod lab;
 mod layers;
+mod leftovers;
 mod load_balancer;
 mod manifest;
 mod manifest_files;

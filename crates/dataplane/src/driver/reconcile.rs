@@ -15,6 +15,7 @@ use crate::firewall::transaction;
 use crate::foreign::accept_rules::Accepted;
 use crate::foreign::{
     cni_chains, conntrack_usage, docker, forward_chains, iptables_legacy, policy_routing,
+    weft_tables,
 };
 use crate::repair_conflicts::as_repair;
 use crate::rp_filter_check;
@@ -72,6 +73,7 @@ impl Driver {
         self.schedule.repair_streak = if no_changes { 0 } else { self.schedule.repair_streak + 1 };
         self.check_forward_chains();
         self.check_other_cni_rules();
+        self.check_unknown_tables();
         self.reconcile_policy_routing();
         self.diagnostics
             .conditions
@@ -191,6 +193,14 @@ impl Driver {
         match cni_chains::conditions(&mut self.sockets.nft, ranges, &chains, thorough) {
             Ok(found) => drop(self.diagnostics.conditions.insert("others", found)),
             Err(error) => tracing::debug!(%error, "cannot read the rules of other CNI plugins"),
+        }
+    }
+
+    /// Reports the tables that another version of weft has left.
+    fn check_unknown_tables(&mut self) {
+        match weft_tables::check(&mut self.sockets.nft) {
+            Ok(found) => drop(self.diagnostics.conditions.insert("tables", Vec::from_iter(found))),
+            Err(error) => tracing::debug!(%error, "cannot list the nftables tables"),
         }
     }
 

@@ -9,3 +9,4 @@ pub mod forward_chains;
 pub mod iptables_legacy;
 pub(crate) mod observers;
 pub mod policy_routing;
+pub(crate) mod weft_tables;

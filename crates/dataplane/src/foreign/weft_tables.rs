@@ -1,0 +1,125 @@
+//! Finds the nftables tables whose name starts with `weft`, including those of other versions.
+//!
+//! After a rollback, the tables of a newer feature keep filtering packets with no agent to update
+//! them. The agent only reports them, because they may still serve traffic.
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use weft_netlink::codec::{attr, be32, text};
+use weft_netlink::nft::batch::{Batch, nfgen_header};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
+use weft_proto::api::{Condition, Reason};
+use weft_proto::names::NFT_TABLE;
+
+use crate::desired::condition;
+
+/// The tables that this version writes, and removes when their feature is off.
+const AGENT_TABLES: [&str; 9] = [
+    NFT_TABLE,
+    "weft-adopted",
+    "weft-dns",
+    "weft-fib",
+    "weft-flows",
+    "weft-lb",
+    "weft-multicast",
+    "weft-policy",
+    "weft-services",
+];
+/// The tables of `agent api-vip`, which runs apart from the agent.
+const API_VIP_TABLES: [&str; 2] = ["weft-api-vip4", "weft-api-vip6"];
+
+/// An nftables table whose name starts with `weft`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WeftTable {
+    family: u8,
+    name: String,
+}
+
+impl WeftTable {
+    /// Parses an nftables message about a table. Skips a table that a running process owns, because
+    /// the kernel removes it when that process exits.
+    pub(crate) fn parse(payload: &[u8]) -> Option<Self> {
+        let (family, body) = (*payload.first()?, payload.get(4..)?);
+        let name = attr(body, 1).map(text).filter(|name| name.starts_with(NFT_TABLE))?;
+        let flags = attr(body, NFTA_TABLE_FLAGS).and_then(be32).unwrap_or(0);
+        (flags & NFT_TABLE_F_OWNER == 0).then_some(Self { family, name })
+    }
+
+    pub(crate) fn is_unknown(&self) -> bool {
+        !AGENT_TABLES.contains(&self.name.as_str()) && !self.serves_api_vip()
+    }
+
+    /// Returns true if the table belongs to `agent api-vip`.
+    pub fn serves_api_vip(&self) -> bool {
+        API_VIP_TABLES.contains(&self.name.as_str())
+    }
+
+    /// Returns the shell command that deletes the table.
+    pub fn delete_command(&self) -> String {
+        format!("nft delete table {self}")
+    }
+
+    /// Deletes the table, if it still exists.
+    pub fn delete(&self) -> Result<(), NetlinkError> {
+        let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+        let mut batch = Batch::new(&mut socket, &self.name).with_family(self.family);
+        batch.remove_table();
+        batch.commit()
+    }
+}
+
+/// Formats the family and the name as `nft` does. Characters that a shell would interpret become `_`.
+impl std::fmt::Display for WeftTable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let family = match self.family {
+            NFPROTO_INET => "inet",
+            NFPROTO_IPV4 => "ip",
+            NFPROTO_IPV6 => "ip6",
+            NFPROTO_NETDEV => "netdev",
+            AF_BRIDGE => "bridge",
+            _ => "arp",
+        };
+        let is_special = |c: char| !c.is_ascii_alphanumeric() && !"-./".contains(c);
+        write!(f, "{family} {}", self.name.replace(is_special, "_"))
+    }
+}
+
+/// Returns the tables of all families whose name starts with `weft`.
+pub fn list_weft_tables() -> Result<Vec<WeftTable>, NetlinkError> {
+    list(&mut NetlinkSocket::open(NETLINK_NETFILTER)?)
+}
+
+fn list(nft: &mut NetlinkSocket) -> Result<Vec<WeftTable>, NetlinkError> {
+    nft.retry_or_accept(|nft| {
+        let mut tables = Vec::new();
+        nft.dump_nft(
+            NFT_MSG_GETTABLE,
+            |w| nfgen_header(w, 0, 0),
+            |_, payload| tables.extend(WeftTable::parse(payload)),
+        )?;
+        Ok(tables)
+    })
+}
+
+/// Returns a condition if the kernel has `weft` tables that this version does not know.
+pub(crate) fn check(nft: &mut NetlinkSocket) -> Result<Option<Condition>, NetlinkError> {
+    let mut tables = list(nft)?;
+    tables.retain(WeftTable::is_unknown);
+    if tables.is_empty() {
+        return Ok(None);
+    }
+    let names: Vec<_> = tables.iter().map(ToString::to_string).collect();
+    let commands: Vec<_> = tables.iter().map(WeftTable::delete_command).collect();
+    Ok(Some(condition(
+        Reason::UnknownTable,
+        format!(
+            "another version of weft left nftables tables that this version does not update: {}",
+            names.join(", ")
+        ),
+        &format!(
+            "deploy that version again; or, to stay on this version, reboot this node or run on \
+             it: `{}`",
+            commands.join("; ")
+        ),
+    )))
+}
