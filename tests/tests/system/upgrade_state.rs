@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -12,8 +12,14 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use weft_proto::api::LeaseInfo;
+use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
+use weft_tests::services::{endpoint, service, slice};
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, binaries, wait_until};
+
+use crate::diagnose::wait_for_output;
+use crate::leftovers::cluster_with_all_features;
+use crate::load_balancer::lab::resource;
 
 const NODES: usize = 3;
 const RANGE: &str = "10.32.0.0/23";
@@ -149,8 +155,61 @@ fn record() -> Result {
     let states = vec![node_state(cluster.node(1))?];
     cluster.node_mut(1).terminate()?;
     save_fixture(&cluster, &states, &into.join("kubernetes"))?;
+    record_features(&old, &into.join("features"))?;
     println!("recorded {}", into.display());
     Ok(())
+}
+
+/// Returns the parts of the load balancer's status that come from its cache file.
+fn balancer_state(node: &Node) -> Result<Value> {
+    let status = node.status()?.load_balancer.context("the load balancer is off")?;
+    let addresses = status.addresses.iter().map(|ip| json!([ip.address, ip.pool, ip.used_by]));
+    let routers = status.bgp_sessions.iter().map(|session| &session.router);
+    Ok(json!({"addresses": Vec::from_iter(addresses), "routers": Vec::from_iter(routers)}))
+}
+
+/// Records a node whose optional features all have something in their files.
+fn record_features(old: &Path, into: &Path) -> Result {
+    let mut cluster = cluster_with_all_features().range(RANGE).binaries(old).start()?;
+    let (api, node) = (cluster.api()?, cluster.node(1));
+    api.put(&objects::namespace("lab", &[]))?;
+    let pods = cluster.add_pods(2)?;
+    for pod in &pods {
+        let object = objects::pod("lab", &pod.plan.name).node("n1").label("app", "web");
+        api.put(&object.running(&[pod.address()]).build())?;
+    }
+    let ports = json!([{"name": "http", "protocol": "TCP", "port": 80}]);
+    let spec = json!({"type": "LoadBalancer", "clusterIP": "10.96.0.9", "ports": ports});
+    api.put(&service("web", &spec))?;
+    api.put(&slice("web", "IPv4", &ports, &[endpoint(pods[0].address(), "n1")]))?;
+    for (kind, spec) in [
+        ("AddressPool", json!({"addresses": ["172.31.117.210"], "autoAssign": false})),
+        ("EgressIP", json!({"addresses": ["172.31.117.210"], "namespaceSelector": {}})),
+        ("BGPRouter", json!({"address": cluster.plan.gateway, "asn": 1, "localASN": 2})),
+    ] {
+        api.put(&resource(kind, "recorded", &spec))?;
+    }
+    let socket = pods[1].netns().run(|| UdpSocket::bind("0.0.0.0:0"))??;
+    socket.join_multicast_v4(&Ipv4Addr::new(239, 1, 2, 3), &Ipv4Addr::UNSPECIFIED)?;
+    let (state, run) = (node.spec().state_dir(), node.spec().run_dir());
+    let server = pods[0].address().to_string();
+    for (file, text) in [
+        (state.join("services.json"), "172.31.117.200"),
+        (state.join("load-balancer.json"), r#""portShares":["n1"]"#),
+        (run.join("multicast.json"), "239.1.2.3"),
+    ] {
+        wait_until(&file.display().to_string(), WAIT_TIMEOUT, || {
+            Ok(fs::read_to_string(&file)?.replace(char::is_whitespace, "").contains(text))
+        })?;
+    }
+    wait_until("a flow in the history", WAIT_TIMEOUT, || {
+        socket.send_to(b"?", (pods[0].address(), 5353))?;
+        Ok(node.request("GET", "/v1/policy/suggestion?namespace=lab", b"")?.text().contains("5353"))
+    })?;
+    let held =
+        json!({"node": node_state(node)?, "balancer": balancer_state(node)?, "endpoint": server});
+    cluster.node_mut(1).terminate()?;
+    save_fixture(&cluster, &[held], into)
 }
 
 /// Returns the fixture directory of this `kind` for every recorded version.
@@ -168,7 +227,7 @@ fn fixture_dirs(kind: &str) -> Result<Vec<PathBuf>> {
 
 /// Checks that the agent logged no file as damaged or lost.
 fn assert_all_files_read(node: &Node) -> Result {
-    const FAILURE_PHRASES: [&str; 7] = [
+    const FAILURE_PHRASES: [&str; 10] = [
         "damaged",
         "empty book",
         "learned anew",
@@ -176,6 +235,9 @@ fn assert_all_files_read(node: &Node) -> Result {
         "waits for a new request",
         "counts as absent",
         "numbered by clock",
+        "loaded from the API server instead",
+        "history starts again",
+        "learned again",
     ];
     for word in FAILURE_PHRASES {
         let log = node.log();
@@ -253,6 +315,67 @@ fn an_agent_starts_from_the_kubernetes_cache_of_an_earlier_version() -> Result {
         cluster.node_mut(1).restart().with_context(|| from.display().to_string())?;
         assert_state_kept(&from, &before[0], &node_state(cluster.node(1))?)?;
         assert_all_files_read(cluster.node(1))?;
+    }
+    Ok(())
+}
+
+/// Moves the timestamps of the day before `from_ms` to the present, so that no flow has expired.
+fn shift_timestamps(value: &mut Value, from_ms: u64, now_ms: u64) {
+    const DAY_MS: u64 = 86_400_000;
+    match value {
+        Value::Array(all) => {
+            all.iter_mut().for_each(|item| shift_timestamps(item, from_ms, now_ms));
+        }
+        Value::Object(all) => {
+            all.values_mut().for_each(|item| shift_timestamps(item, from_ms, now_ms));
+        }
+        _ => {
+            if let Some(ms) = value.as_u64().filter(|ms| ms.abs_diff(from_ms) < DAY_MS) {
+                *value = json!(ms + now_ms - from_ms);
+            }
+        }
+    }
+}
+
+#[test]
+fn the_files_of_optional_features_of_an_earlier_version_are_read_completely() -> Result {
+    // The oldest versions lack these features.
+    let all = fixture_dirs("plain")?.into_iter().map(|plain| plain.with_file_name("features"));
+    let all: Vec<_> = all.filter(|path| path.is_dir()).collect();
+    ensure!(!all.is_empty(), "no fixture has the optional features");
+    for from in all {
+        let mut cluster = cluster_with_all_features().range(RANGE).stopped().start()?;
+        cluster.api()?.stop()?;
+        let before = restore_fixture(&cluster, &from)?.remove(0);
+        let node = cluster.node_mut(1);
+        let history_file = node.spec().state_dir().join("flow-history.json");
+        let read_history =
+            || Ok::<Value, anyhow::Error>(serde_json::from_slice(&fs::read(&history_file)?)?);
+        let mut history = read_history()?;
+        let recorded_ms = history["history"]["updated_ms"].as_u64().context("no updated_ms")?;
+        shift_timestamps(&mut history, recorded_ms, weft_host::machine::now_ms());
+        fs::write(&history_file, history.to_string())?;
+
+        node.restart().with_context(|| from.display().to_string())?;
+        assert_state_kept(&from, &before["node"], &node_state(node)?)?;
+        let endpoint = before["endpoint"].as_str().context("no endpoint")?;
+        wait_for_output(
+            node,
+            "services default/web",
+            0,
+            &["10.96.0.9", "172.31.117.200", endpoint],
+        )?;
+        wait_until("the load balancer's addresses and routers", WAIT_TIMEOUT, || {
+            let now = balancer_state(node)?;
+            ensure!(now == before["balancer"], "{FORMAT_CHANGE_HINT}\n{now}");
+            Ok(true)
+        })?;
+        fs::remove_file(&history_file)?;
+        node.terminate()?;
+        let flows = |file: &Value| file["history"]["records"].as_array().map_or(0, Vec::len);
+        let rewritten = read_history()?;
+        ensure!(flows(&history) > 0 && flows(&rewritten) >= flows(&history), "{rewritten}");
+        assert_all_files_read(node)?;
     }
     Ok(())
 }
