@@ -1,13 +1,29 @@
 //! Access to the environment, behind a trait so that tests do not have to modify global state.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 use super::words;
+
+/// Size limit for keys, certificates and kubeconfig files.
+const MAX_SETTINGS_FILE_MIB: u64 = 16;
+
+/// Reads a file that a setting names. Fails if it is too large to be the intended one.
+pub fn read_settings_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let (limit, mut bytes) = (MAX_SETTINGS_FILE_MIB << 20, Vec::new());
+    // A device or a pipe does not report its size.
+    File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit {
+        let why = format!("it is larger than {MAX_SETTINGS_FILE_MIB} MiB; check the path");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+    }
+    Ok(bytes)
+}
 
 /// The environment variables, files and host name that configuration is read from.
 pub trait Env {
@@ -46,7 +62,7 @@ impl Env for ProcessEnv {
     }
 
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
-        std::fs::read(path)
+        read_settings_file(path)
     }
 
     fn is_public(&self, path: &Path) -> bool {

@@ -27,7 +27,7 @@ use ipnet::IpNet;
 use serde::Serialize;
 use tracing_subscriber::filter::Targets;
 
-pub use env::{Env, MapEnv, ProcessEnv};
+pub use env::{Env, MapEnv, ProcessEnv, read_settings_file};
 pub use error::{ConfigError, ConfigErrors};
 pub use fingerprint::fingerprint;
 pub use keys::{
@@ -547,15 +547,24 @@ fn read_config(r: &mut Reader<'_>) -> Config {
             namespace: r.get("POD_NAMESPACE", String::new(), value::namespace),
         },
         log_format: r.keyword("LOG_FORMAT", [("text", LogFormat::Text), ("json", LogFormat::Json)]),
-        log_filter: r
-            .get("RUST_LOG", None, |text| log::validate_filter(text).map(Some))
-            .unwrap_or_else(|| log::default_filter(&level)),
+        log_filter: read_log_filter(r).unwrap_or_else(|| log::default_filter(&level)),
         quarantine: r.get("QUARANTINE", Duration::ZERO, parse_duration),
         lease_cooldown: r.get("LEASE_COOLDOWN", Duration::ZERO, parse_duration),
         // Must come last, after every call that adds values or warnings.
         values: r.take_sorted_values(),
         warnings: std::mem::take(&mut r.warnings),
     }
+}
+
+fn read_log_filter(r: &mut Reader<'_>) -> Option<String> {
+    let mut is_ignored = false;
+    let filter = r.get("RUST_LOG", None, |text| {
+        log::validate_filter(text).inspect(|filter| is_ignored = filter.is_none())
+    });
+    if is_ignored {
+        r.warnings.push("RUST_LOG is ignored: it needs a level, such as `debug`".to_owned());
+    }
+    filter
 }
 
 /// Returns the cluster keys and the file that they were read from, if any.

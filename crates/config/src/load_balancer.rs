@@ -1,6 +1,6 @@
 //! The settings of the load balancer.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{AddrParseError, IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
@@ -9,11 +9,14 @@ use weft_proto::Family;
 use crate::reader::Reader;
 use crate::shown::Shown;
 use crate::value::escape_excerpt;
-use crate::words::split_list;
+use crate::words::{list_items, split_list};
 
 /// Unspecified, loopback, link-local, IPv4-mapped, multicast and broadcast addresses.
 const UNUSABLE_CIDRS: [&str; 7] =
     ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/16", "fe80::/10", "ff00::/8"];
+
+/// Stands for the Services without a `loadBalancerClass`.
+const NO_CLASS: &str = "default";
 
 /// The values of the `LOAD_BALANCER*` variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,23 +48,39 @@ impl LoadBalancerConfig {
 
     /// Returns true if weft serves Services with this `loadBalancerClass`.
     pub fn serves_class(&self, class: Option<&str>) -> bool {
-        self.classes.iter().any(|it| it == class.unwrap_or("default"))
+        self.classes.iter().any(|it| it == class.unwrap_or(NO_CLASS))
     }
 }
 
 fn parse_ranges(text: &str) -> Result<Vec<AddressRange>, String> {
     // Spaces separate the items of a list, but not the two ends of a range.
     let text = text.split('-').map(str::trim).collect::<Vec<_>>().join("-");
-    split_list(&text)
+    list_items(&text)?
+        .into_iter()
         .map(|it| it.parse().map_err(|why| format!("`{}`: {why}", escape_excerpt(it))))
         .collect()
 }
 
 fn parse_classes(text: &str) -> Result<Vec<String>, String> {
-    let classes: Vec<_> = split_list(text).map(str::to_owned).collect();
-    let is_valid =
-        |it: &String| it.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
-    (!classes.is_empty() && classes.iter().all(is_valid)).then_some(classes).ok_or_else(String::new)
+    if split_list(text).next().is_none() {
+        return Err("the list is empty".to_owned());
+    }
+    let parse = |class: &str| {
+        if class.eq_ignore_ascii_case(NO_CLASS) {
+            return Ok(NO_CLASS.to_owned());
+        }
+        let is_valid = class.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
+        is_valid.then(|| class.to_owned()).ok_or_else(String::new)
+    };
+    list_items(text)?.into_iter().map(parse).collect()
+}
+
+/// Parses the end of a range, which may be only the last part of an address: `192.0.2.240-250`.
+fn parse_range_end(first: &str, last: &str) -> Result<IpAddr, AddrParseError> {
+    match first.rfind(['.', ':']).filter(|_| !last.is_empty() && !last.contains(['.', ':'])) {
+        Some(separator) => format!("{}{last}", &first[..=separator]).parse(),
+        None => last.parse(),
+    }
 }
 
 /// Consecutive addresses of one IP family.
@@ -126,9 +145,15 @@ impl FromStr for AddressRange {
     /// Parses `FIRST-LAST`, a CIDR, or one address.
     fn from_str(text: &str) -> Result<Self, String> {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let range = match (text.parse::<IpNet>(), first.trim().parse(), last.trim().parse()) {
+        let (first, last) = (first.trim(), last.trim());
+        let range = match (text.parse::<IpNet>(), first.parse(), parse_range_end(first, last)) {
             (Ok(cidr), ..) if cidr != cidr.trunc() => {
-                return Err(format!("it has host bits set; the network is {}", cidr.trunc()));
+                // The whole subnet would include the router and the nodes.
+                return Err(format!(
+                    "it has host bits set; write FIRST-LAST instead, with only addresses that no \
+                     router, node or DHCP server uses, such as {}-LAST",
+                    cidr.addr()
+                ));
             }
             (Ok(cidr), ..) => cidr.into(),
             (_, Ok(first), Ok(last)) if first <= last && Family::of(first) == Family::of(last) => {
@@ -140,8 +165,7 @@ impl FromStr for AddressRange {
                 );
             }
             _ => {
-                return Err("expected FIRST-LAST with two full addresses, a CIDR, or one address"
-                    .to_owned());
+                return Err("expected FIRST-LAST, a CIDR, or one address".to_owned());
             }
         };
         match UNUSABLE_CIDRS

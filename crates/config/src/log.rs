@@ -3,6 +3,7 @@
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::value::Parsed;
+use super::words::list_keyword;
 
 pub(super) fn parse_level(text: &str) -> Parsed<String> {
     let lower = text.to_ascii_lowercase();
@@ -54,8 +55,12 @@ pub(super) fn default_filter(level: &str) -> String {
     std::iter::once(level.to_owned()).chain(libraries).collect()
 }
 
-pub(super) fn validate_filter(text: &str) -> Parsed<String> {
-    parse_targets(text).map(|_| text.to_owned())
+/// Returns `None` for a word such as `true`. As the name of a target, it would silence the log.
+pub(super) fn validate_filter(text: &str) -> Parsed<Option<String>> {
+    if text.parse::<LevelFilter>().is_err() && list_keyword(text, true).is_some() {
+        return Ok(None);
+    }
+    parse_targets(text).map(|_| Some(text.to_owned()))
 }
 
 /// Parses comma-separated filter directives: `LEVEL`, `TARGET` or `TARGET=LEVEL`.

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::value::namespaces;
+use crate::value::listed_namespace;
+use crate::words::{ListKeyword, list_keyword, split_list};
 
 /// Which pods may use multicast. The pods of one *domain* share their groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,24 +19,39 @@ pub enum MulticastDomains {
 
 impl MulticastDomains {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        match text.to_ascii_lowercase().as_str() {
-            "off" | "0" | "false" | "no" => return Ok(Self::Off),
-            "all" => return Ok(Self::All),
-            _ => {}
+        if text == "all" {
+            return Ok(Self::All);
         }
-        let mut seen = BTreeSet::new();
-        let mut parse_name = |name: &str| match &namespaces(name)?[..] {
-            [name] if ["all", "off", "on", "1", "true", "yes"].contains(&name.as_str()) => {
-                Err("use `all` alone, or list namespaces".to_owned())
+        let is_only_item = !text.contains([',', '+']);
+        let (mut seen, mut domains) = (BTreeSet::new(), Vec::new());
+        for domain in text.split(',') {
+            let mut names = Vec::new();
+            for item in domain.split('+') {
+                let [name] = split_list(item).collect::<Vec<_>>()[..] else {
+                    return Err("separate the namespaces by one `,` or `+`".to_owned());
+                };
+                match list_keyword(name, is_only_item) {
+                    Some(ListKeyword::Nothing) => {}
+                    Some(ListKeyword::Everything) => {
+                        return Err("use `all` alone, or list namespaces".to_owned());
+                    }
+                    None if seen.insert(name) => names.push(listed_namespace(name)?),
+                    None => return Err(format!("the namespace {name} is listed twice")),
+                }
             }
-            [name] if seen.insert(name.clone()) => Ok(name.clone()),
-            [name] => Err(format!("the namespace {name} is listed twice")),
-            _ => Err("separate the namespaces by one `,` or `+`".to_owned()),
-        };
-        text.split(',')
-            .map(|it| it.split('+').map(&mut parse_name).collect())
-            .collect::<Result<_, _>>()
-            .map(Self::Listed)
+            if !names.is_empty() {
+                domains.push(names);
+            }
+        }
+        Ok(if domains.is_empty() { Self::Off } else { Self::Listed(domains) })
+    }
+
+    /// Returns the namespaces that the variable names.
+    pub fn listed_namespaces(&self) -> Vec<String> {
+        match self {
+            Self::Off | Self::All => Vec::new(),
+            Self::Listed(domains) => domains.concat(),
+        }
     }
 
     /// Returns the index of a namespace's domain, or `None` if its pods may not use multicast.

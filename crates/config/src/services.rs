@@ -36,7 +36,7 @@ impl NodePortAddresses {
             "primary" => Ok(Self::Primary),
             "all" => Ok(Self::Cidrs(Family::ALL.map(Family::default_route).into())),
             _ => match destination_cidrs(text)? {
-                cidrs if cidrs.is_empty() => Err("the list is empty".to_owned()),
+                cidrs if cidrs.is_empty() => Err("NodePorts need at least one address".to_owned()),
                 cidrs => Ok(Self::Cidrs(cidrs)),
             },
         }

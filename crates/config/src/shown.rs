@@ -53,6 +53,10 @@ impl Shown for PathBuf {
 
 impl<T: Shown> Shown for Vec<T> {
     fn shown(&self, text: &str) -> String {
+        if self.is_empty() {
+            // A keyword such as `off`, which can differ from the default.
+            return text.to_owned();
+        }
         self.iter().map(|item| item.shown(text)).collect::<Vec<_>>().join(",")
     }
 }

@@ -82,7 +82,9 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
         "LOAD_BALANCER_RANGE",
         &[
             "x",
-            "192.0.2.240-250",
+            "192.0.2.240-256",
+            "192.0.2.240-25",
+            "fd00::1-",
             "192.0.2.9-192.0.2.1",
             "192.0.2.1-fd00::1",
             "192.0.2.240/24",
@@ -92,7 +94,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ),
     ("LOAD_BALANCER_CLASSES", &[",", "a=b"]),
     ("SERVICE_PROXY", &["auto", "2"]),
-    ("NODE_PORT_ADDRESSES", &["eth0", ",", "10.0.0.1/8", "primary,10.0.0.0/8"]),
+    ("NODE_PORT_ADDRESSES", &["eth0", ",", "none", "10.0.0.1/8", "primary,10.0.0.0/8"]),
     ("SERVICE_HEALTH_ADDR", &["x", "10256"]),
     ("UPLINK", &[",", "10.0.0.0/33", "10.0.0.256", "192.168.*", "^eth[01]$", "sixteen-letters0"]),
     ("NO_MASQ_LOCAL", &["2"]),
@@ -295,6 +297,19 @@ fn ordinary_spellings_are_understood() {
         ("MASQUERADE", &["false", "0"], "off"),
         ("NO_MASQUERADE_CIDRS", &["[10.0.0.0/8, fd00::1]"], "10.0.0.0/8,fd00::1/128"),
         ("UPLINK", &["eth* 10.0.0.1/8", "['eth*', '10.0.0.0/8']"], "eth*,10.0.0.0/8"),
+        ("MULTICAST", &["All", "ALL"], "all"),
+        ("MULTICAST", &["none", "Disabled", "0"], "off"),
+        ("MULTICAST", &["x+y, 1", "x+y,none,1"], "x+y,1"),
+        ("POLICY_AUDIT", &["y 0 1", "y,0,None,1"], "y,0,1"),
+        ("UPLINK", &["Auto", "none"], "auto"),
+        ("KUBE_PEERS", &["AUTO", "off"], "auto"),
+        ("LOAD_BALANCER_CLASSES", &["Default", "DEFAULT,off"], "default"),
+        (
+            "LOAD_BALANCER_RANGE",
+            &["192.0.2.240-250", "192.0.2.240 - 250"],
+            "192.0.2.240-192.0.2.250",
+        ),
+        ("LOAD_BALANCER_RANGE", &["fd00::10-2f"], "fd00::10-fd00::2f"),
         ("ENCRYPTION", &["Prefer", "\"prefer\"", "“prefer”"], "prefer"),
         ("ENCRYPTION", &["false", "none"], "off"),
         ("CNI_BIN_DIR", &["off", "\"\""], ""),
@@ -331,6 +346,44 @@ fn every_variable_that_takes_on_or_off_takes_the_boolean_too() {
 }
 
 #[test]
+fn no_list_reads_a_keyword_as_a_name() {
+    for name in [
+        "KUBE_PEERS",
+        "UPLINK",
+        "POLICY_AUDIT",
+        "POLICY_DNS_SERVERS",
+        "MULTICAST",
+        "NO_MASQUERADE_CIDRS",
+        "LOAD_BALANCER_RANGE",
+        "LOAD_BALANCER_CLASSES",
+    ] {
+        let after_example = format!("{},all", var(name).unwrap().example);
+        for word in ["true", "On", "YES", "1", "enabled", "[true]", "All", &after_example] {
+            let is_valid = (name, word) == ("MULTICAST", "All");
+            assert_eq!(parse([(name, word)]).is_ok(), is_valid, "{name}={word}");
+        }
+        for word in ["off", "False", "NO", "0", "none", "disabled", "[off]"] {
+            let config = parse([(name, word)]).unwrap_or_else(|error| panic!("{error}"));
+            assert!(config.peers.is_empty() && config.uplink.is_empty(), "{name}={word}");
+            assert!(config.policy_audit.is_empty() && !config.flow_history, "{name}={word}");
+            assert_eq!(config.multicast, MulticastDomains::Off, "{name}={word}");
+            let balancer = config.load_balancer;
+            assert!(!balancer.is_enabled && !balancer.serves_class(Some(word)), "{name}={word}");
+        }
+    }
+    assert!(parse([("IPALLOC_INIT", "seed=all")]).is_err());
+    let config = parse([("RUST_LOG", "true")]).unwrap();
+    assert!(config.log_filter.starts_with("info,") && config.warnings.len() == 1, "{config:?}");
+    assert_eq!(parse([("RUST_LOG", "off")]).unwrap().log_filter, "off");
+}
+
+#[test]
+fn an_endless_key_file_is_rejected() {
+    let error = read_key_file(&ProcessEnv, "/dev/zero".as_ref()).unwrap_err();
+    assert!(error.contains("larger than 16 MiB"), "{error}");
+}
+
+#[test]
 fn common_mistakes_get_specific_hints() {
     for (name, value, why) in [
         ("KUBE_PEERS", "192.0.2.1-3", "looks like a range: list each address"),
@@ -338,6 +391,7 @@ fn common_mistakes_get_specific_hints() {
         ("KUBE_PEERS", "fd00::1:16783", "write [fd00::1]:16783"),
         ("METRICS_ADDR", "6782", "`:6782` means every address"),
         ("QUARANTINE", "30", "no unit"),
+        ("LOAD_BALANCER_RANGE", "192.168.1.240/24", "such as 192.168.1.240-LAST"),
         ("ENCRYPTION", "true", "`prefer` and `require`"),
         ("MTU", "\"1400", "MTU=`\"1400` is invalid"),
     ] {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::value::{Parsed, escape_excerpt};
-use super::words::split_list;
+use super::words::{list_items, split_list};
 
 /// Longest interface name that Linux allows (`IFNAMSIZ` - 1).
 const MAX_INTERFACE_NAME_LEN: usize = 15;
@@ -40,8 +40,11 @@ impl fmt::Display for UplinkSelector {
 }
 
 pub(super) fn parse_selectors(text: &str) -> Parsed<Vec<UplinkSelector>> {
-    let selectors = split_list(text).map(parse_selector).collect::<Parsed<Vec<_>>>()?;
-    if selectors.is_empty() { Err("the list is empty".to_owned()) } else { Ok(selectors) }
+    match text {
+        "auto" => Ok(Vec::new()),
+        _ if split_list(text).next().is_none() => Err("the list is empty".to_owned()),
+        _ => list_items(text)?.into_iter().map(parse_selector).collect(),
+    }
 }
 
 fn parse_selector(text: &str) -> Parsed<UplinkSelector> {

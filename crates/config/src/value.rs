@@ -11,7 +11,7 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 use jiff::{Span, SpanRelativeTo};
 
-use super::words::split_list;
+use super::words::{list_items, split_list};
 use weft_proto::settings::EncryptionMode;
 
 /// A parse result. The error is the reason, and is empty if the expected format is explanation
@@ -96,20 +96,17 @@ pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
         }
         Ok(cidr)
     };
-    split_list(text).map(parse).collect()
+    list_items(text)?.into_iter().map(parse).collect()
 }
 
 /// Parses a list of Kubernetes namespace names.
 pub(super) fn namespaces(text: &str) -> Parsed<Vec<String>> {
-    let parse = |name: &str| {
-        let is_valid = name.len() <= 63
-            && name.trim_matches('-') == name
-            && name.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-        is_valid
-            .then(|| name.to_owned())
-            .ok_or_else(|| format!("`{}` is not a namespace name", escape_excerpt(name)))
-    };
-    split_list(text).map(parse).collect()
+    list_items(text)?.into_iter().map(listed_namespace).collect()
+}
+
+/// Like [`namespace`], with an error that names the item.
+pub(super) fn listed_namespace(name: &str) -> Parsed<String> {
+    namespace(name).map_err(|_| format!("`{}` is not a namespace name", escape_excerpt(name)))
 }
 
 /// Parses an IPv4 network in netmask notation, such as `10.32.0.0/255.240.0.0`.
@@ -157,7 +154,7 @@ pub(super) fn init(text: &str) -> Parsed<IpallocInit> {
             _ => Err(String::new()),
         },
         ("seed", Some(list)) => {
-            let names: Vec<String> = split_list(list).map(str::to_owned).collect();
+            let names: Vec<String> = list_items(list)?.into_iter().map(str::to_owned).collect();
             if names.is_empty() || names.iter().any(|n| node_name(n).is_err() && !is_target(n)) {
                 return Err("the list is empty or contains a malformed name".to_owned());
             }
@@ -202,7 +199,10 @@ pub(super) fn port(text: &str) -> Parsed<u16> {
 
 pub(super) fn peers(text: &str) -> Parsed<Vec<String>> {
     let mut peers: Vec<String> = Vec::new();
-    for word in split_list(text) {
+    if text == "auto" {
+        return Ok(peers);
+    }
+    for word in list_items(text)? {
         if !is_target(word) {
             return Err(format!("`{}` {}", escape_excerpt(word), invalid_target_reason(word)));
         }

@@ -90,6 +90,7 @@ impl Var {
 
 const SWITCH: &[&str] = &["1", "0"];
 const AUTO: &[&str] = &["auto", "off"];
+const OFF: &[&str] = &["off"];
 const BOOL: &str = "1 or 0 (also true/false, yes/no, on/off)";
 const PORT: &str = "a port number from 1 to 65535";
 const DIR: &str = "an absolute path";
@@ -117,7 +118,7 @@ pub const VARS: &[Var] = &[
         .alias(&["WEAVE_MTU"])
         .example("1450")
         .help("MTU of pod interfaces; auto: the underlay MTU minus the encapsulation overhead"),
-    Var::new("KUBE_PEERS", "", "HOST or HOST:PORT, separated by spaces or commas")
+    Var::new("KUBE_PEERS", "", "HOST or HOST:PORT, separated by spaces or commas").words(&["auto"])
         .alias(&["WEAVE_PEERS", "WEAVE_KUBE_PEERS"])
         .example("10.0.0.1,10.0.0.2:6783")
         .help("addresses of other nodes; if set, peers are not discovered through Kubernetes"),
@@ -142,10 +143,11 @@ pub const VARS: &[Var] = &[
     Var::new("POLICY_ESTABLISHED", "drop", "drop or keep").words(&["drop", "keep"])
         .example("keep")
         .help("what happens to established connections that a policy change denies"),
-    Var::new("POLICY_AUDIT", "", "namespace names, separated by commas")
+    Var::new("POLICY_AUDIT", "", "namespace names, separated by commas").words(OFF)
         .example("shop,billing")
         .help("namespaces whose NetworkPolicies are audited instead of enforced; turns on FLOW_HISTORY"),
     Var::new("POLICY_DNS_SERVERS", "", "CIDRs of either family, separated by spaces or commas")
+        .words(OFF)
         .example("192.0.2.53/32")
         .help("DNS servers whose answers count for domainNames, besides the cluster's DNS pods and the node"),
     Var::new("POLICY_DNS_MIN_TTL", "1m", DURATION)
@@ -187,9 +189,11 @@ pub const VARS: &[Var] = &[
         .example("off")
         .help("SNAT traffic that leaves the pod CIDR to the node's address; off: your network must route the pod CIDR"),
     Var::new("MULTICAST", "off", "off, all, or namespaces separated by commas; a+b share their groups")
+        .words(&["off", "all"])
         .example("robots,cameras+video")
         .help("the namespaces whose pods may use multicast"),
     Var::new("NO_MASQUERADE_CIDRS", "", "CIDRs of either family, separated by spaces or commas")
+        .words(OFF)
         .example("192.168.0.0/16,fd00:1::/48")
         .help("destinations that see the pod's own address instead of the node's"),
     Var::new("MASQUERADE_PORTS", "random", "random or keep").words(&["random", "keep"])
@@ -199,10 +203,11 @@ pub const VARS: &[Var] = &[
     Var::new("LOAD_BALANCER", "auto", "auto, on or off").words(&["auto", "on", "off"])
         .example("on")
         .help("serve LoadBalancer IPs and egress IPs; auto: only if LOAD_BALANCER_RANGE is set"),
-    Var::new("LOAD_BALANCER_RANGE", "", "FIRST-LAST ranges or CIDRs, or nodes").words(&["nodes"])
+    Var::new("LOAD_BALANCER_RANGE", "", "FIRST-LAST ranges or CIDRs, or nodes").words(&["nodes", "off"])
         .example("192.0.2.240-192.0.2.250")
         .help("the addresses for Services of type LoadBalancer; nodes: the nodes' own addresses"),
     Var::new("LOAD_BALANCER_CLASSES", "default,weft.io/load-balancer", "a list of class names")
+        .words(OFF)
         .example("weft.io/load-balancer")
         .help("the values of loadBalancerClass that weft serves; default stands for no class"),
     Var::new("SERVICE_PROXY", "off", "on, off or force-off").words(&["off", "on", "force-off"])
@@ -236,6 +241,7 @@ pub const VARS: &[Var] = &[
         .help("this node's underlay address; default: the Node's InternalIP, or else detected from \
              the routing table"),
     Var::new("UPLINK", "", "interface names, patterns with * and ?, or CIDRs, separated by spaces or commas")
+        .words(&["auto"])
         .example("eth1,ens*,192.168.0.0/24")
         .help("selects the interface for traffic between nodes; the first entry that matches wins, and overrides NODE_IP"),
     Var::new("STATE_DIR", names::STATE_DIR, DIR).help("directory for this node's identity and ledger; must persist across reboots, and must \

@@ -4,8 +4,8 @@
 const FALSE_WORDS: [&str; 8] = ["0", "false", "no", "off", "none", "n", "disable", "disabled"];
 const TRUE_WORDS: [&str; 7] = ["1", "true", "yes", "on", "y", "enable", "enabled"];
 /// The keywords that a word such as "no" or "false" can stand for. The first one that the setting
-/// accepts is used. They mean disabled, no path, or autodetect.
-const OFF_KEYWORDS: [&str; 4] = ["0", "off", "", "auto"];
+/// accepts is used. They mean disabled, or no path.
+const OFF_KEYWORDS: [&str; 3] = ["0", "off", ""];
 
 /// Pairs of quotes, including typographic ones.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
@@ -57,10 +57,50 @@ pub(super) fn match_keyword(text: &str, words: &[&'static str]) -> Option<&'stat
         return Some(word);
     }
     if FALSE_WORDS.contains(&text.as_str()) {
-        return OFF_KEYWORDS.into_iter().find_map(known);
+        // If `auto` is the only keyword, "none" means that no value is given.
+        return OFF_KEYWORDS
+            .into_iter()
+            .find_map(known)
+            .or(known("auto").filter(|_| words.len() == 1));
     }
     let switch = || known("1").or_else(|| known("on")).or_else(|| known("off").and(known("auto")));
     TRUE_WORDS.contains(&text.as_str()).then(switch).flatten()
+}
+
+/// A word in a list that must not be read as a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ListKeyword {
+    /// A spelling of "off".
+    Nothing,
+    /// `all`, or a spelling of "on".
+    Everything,
+}
+
+/// Recognizes the keywords among the items of a list, ignoring case. `y` and `n` are plausible
+/// names, and so are `0` and `1` next to other items.
+pub(super) fn list_keyword(item: &str, is_only_item: bool) -> Option<ListKeyword> {
+    let word = item.to_ascii_lowercase();
+    if word.len() == 1 && !(is_only_item && matches!(word.as_str(), "0" | "1")) {
+        return None;
+    }
+    if FALSE_WORDS.contains(&word.as_str()) {
+        return Some(ListKeyword::Nothing);
+    }
+    (word == "all" || TRUE_WORDS.contains(&word.as_str())).then_some(ListKeyword::Everything)
+}
+
+/// Splits the value of a list setting. A spelling of "off" adds no item. `all` and the spellings of
+/// "on" are errors, because they do not say which items are meant.
+pub(super) fn list_items(text: &str) -> Result<Vec<&str>, String> {
+    let is_only_item = split_list(text).count() == 1;
+    let check = |item| match list_keyword(item, is_only_item) {
+        None => Some(Ok(item)),
+        Some(ListKeyword::Nothing) => None,
+        Some(ListKeyword::Everything) => {
+            Some(Err(format!("`{item}` is not accepted here: list each item")))
+        }
+    };
+    split_list(text).filter_map(check).collect()
 }
 
 /// Splits a list on any common separator. Also handles a YAML or JSON list that a template has put
@@ -119,6 +159,7 @@ mod tests {
             ("on", MODES, None),
             ("0", &["auto"], Some("auto")),
             ("1", &["auto"], None),
+            ("none", &["auto", "primary", "all"], None),
             ("no", &[""], Some("")),
             ("no", &["deny", "allow"], None),
             ("maybe", AUTO, None),

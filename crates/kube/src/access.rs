@@ -201,7 +201,8 @@ impl TokenFile {
     fn read(path: &PathBuf) -> Result<HeaderValue, AccessError> {
         let describe =
             |why: &dyn std::fmt::Display| format!("token file {}: {why}", path.display());
-        let token = std::fs::read_to_string(path).map_err(|e| describe(&e))?;
+        let bytes = weft_config::read_settings_file(path).map_err(|e| describe(&e))?;
+        let token = String::from_utf8(bytes).map_err(|e| describe(&e))?;
         // The process that rotates the token may have truncated the file and not yet written it.
         if token.trim().is_empty() { Err(describe(&"it is empty")) } else { bearer(&token) }
     }

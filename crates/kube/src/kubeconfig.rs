@@ -8,6 +8,7 @@ use kube::client::ConfigExt;
 use kube::config::{AuthInfo, Cluster, Kubeconfig, KubeconfigError};
 use secrecy::ExposeSecret;
 use serde_json::{Value, json};
+use weft_config::read_settings_file;
 
 use super::access::{
     Access, AccessError, Identity, TokenFile, bearer, certificates, private_key, server_name,
@@ -35,7 +36,8 @@ pub(crate) fn read(path: &Path) -> Result<Access, AccessError> {
 
 /// Reads one file, and resolves its relative paths.
 fn load(path: &Path) -> Result<Kubeconfig, AccessError> {
-    let text = std::fs::read_to_string(path).map_err(|e| e.to_string())?;
+    let bytes = read_settings_file(path).map_err(|e| e.to_string())?;
+    let text = String::from_utf8(bytes).map_err(|_| "it is not valid UTF-8")?;
     let text = text.trim_start_matches('\u{feff}');
     let parsed = Kubeconfig::from_yaml(text).or_else(|error| parse_used_fields(text).ok_or(error));
     // The first line says what is wrong and where. The rest would quote the file, which contains
@@ -200,7 +202,9 @@ fn load_pem(base64: Option<&str>, path: Option<String>) -> Result<Option<Vec<u8>
         (Some(text), _) => serde_json::from_value(text.into())
             .map(|ByteString(bytes)| Some(bytes))
             .map_err(|_| "the data is not valid base64".to_owned()),
-        (None, Some(path)) => std::fs::read(&path).map(Some).map_err(|e| format!("{path}: {e}")),
+        (None, Some(path)) => {
+            read_settings_file(&path).map(Some).map_err(|e| format!("{path}: {e}"))
+        }
         (None, None) => Ok(None),
     }
 }
