@@ -2,7 +2,7 @@
 
 # Environment variables of the agent: docs/configuration.md. A list is joined with commas; `off`,
 # `no` and `false` all mean off. The chart adjusts the metrics port and the probes to match, and
-# adds the BPF capability if you set FAST_PATH: auto.
+# adds the BPF capability if you set FAST_PATH to auto or first-packet.
 env:
   # IPALLOC_RANGE: 10.244.0.0/16    # your cluster's pod CIDR. Set it before you install:
   #                                 # afterwards, it can only be extended

@@ -139,6 +139,16 @@ env:
 }
 
 #[test]
+fn the_first_packet_fast_path_gets_the_bpf_capability() -> Result {
+    let objects = render("env: { FAST_PATH: first-packet }", "kube-system")?;
+    let container =
+        &find_by_kind(&objects, "DaemonSet")?["spec"]["template"]["spec"]["containers"][0];
+    let capabilities = container["securityContext"]["capabilities"]["add"].as_array();
+    ensure!(capabilities.is_some_and(|all| all.contains(&json!("BPF"))), "{container}");
+    Ok(())
+}
+
+#[test]
 fn with_an_existing_key_the_load_balancer_can_read_only_the_bgp_passwords() -> Result {
     let objects = render("existingSecret: mesh-key\nenv: { LOAD_BALANCER: 'on' }", "kube-system")?;
     let rules = find_by_kind(&objects, "Role")?["rules"].as_array().into_iter().flatten();
@@ -239,6 +249,7 @@ fn invalid_values_are_rejected_by_name() -> Result {
         ("image: weft", "/image"),
         ("existingsecret: x", "existingsecret"),
         ("env: { MTU: { value: 1400 } }", "/env/MTU"),
+        ("env: { POLICY_AUDIT: 'True' }", "env.POLICY_AUDIT cannot be on"),
     ] {
         let error =
             render(values, "kube-system").err().context("the values were accepted")?.to_string();
@@ -250,8 +261,19 @@ fn invalid_values_are_rejected_by_name() -> Result {
 /// YAML reads a bare `on` or `off` as a boolean. Neither may become a value that stops the agent.
 #[test]
 fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
-    const AMBIGUOUS: [&str; 5] =
-        ["ENCRYPTION", "METRICS_ADDR", "SERVICE_HEALTH_ADDR", "STATUS_ADDR", "STATUS_UI"];
+    const AMBIGUOUS: [&str; 11] = [
+        "ENCRYPTION",
+        "METRICS_ADDR",
+        "SERVICE_HEALTH_ADDR",
+        "STATUS_ADDR",
+        "STATUS_UI",
+        "MULTICAST",
+        "POLICY_AUDIT",
+        "POLICY_DNS_SERVERS",
+        "NO_MASQUERADE_CIDRS",
+        "LOAD_BALANCER_RANGE",
+        "LOAD_BALANCER_CLASSES",
+    ];
     let switches = VARS.iter().filter(|var| var.words.contains(&"off") || var.words.contains(&"1"));
     for (word, skipped, takeover) in
         [("on", &AMBIGUOUS[..], Takeover::On), ("off", &[], Takeover::Off)]

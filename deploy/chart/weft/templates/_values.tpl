@@ -18,6 +18,8 @@ off
      if the agent would reject it, so that the rollout does not start. */}}
 {{- define "weft.true" -}}
 {{- $choices := dict "ENCRYPTION" "prefer or require" "STATUS_UI" "nodes or all" "METRICS_ADDR" "ADDRESS:PORT" "STATUS_ADDR" "ADDRESS:PORT" "SERVICE_HEALTH_ADDR" "ADDRESS:PORT" -}}
+{{- $choices = merge $choices (dict "MULTICAST" "all, or a list of namespaces" "POLICY_AUDIT" "a list of namespaces" "POLICY_DNS_SERVERS" "a list of CIDRs" "NO_MASQUERADE_CIDRS" "a list of CIDRs" "KUBE_PEERS" "a list of hosts" "UPLINK" "a list of interfaces or CIDRs") -}}
+{{- $choices = merge $choices (dict "LOAD_BALANCER_RANGE" "FIRST-LAST, or nodes" "LOAD_BALANCER_CLASSES" "a list of classes" "NODE_PORT_ADDRESSES" "auto, primary, all, or a list of CIDRs") -}}
 {{- if hasKey $choices . }}{{ fail (printf "env.%s cannot be on or true: set it to %s" . (get $choices .)) }}{{ end -}}
 {{- ternary "on" "true" (eq . "TAKEOVER") -}}
 {{- end -}}
@@ -109,16 +111,19 @@ off
 {{- $mount := dict "name" "cluster-key" "mountPath" "/etc/weft" "readOnly" true -}}
 {{- include "weft.put" (dict "in" $container "to" "volumeMounts" "add" $mount) -}}
 {{- end -}}
+{{- $onWords := list "true" "on" "yes" "1" "enable" "enabled" -}}
 {{- range $name, $value := $env -}}
 {{- $entry := dict "name" $name -}}
 {{- if kindIs "map" $value }}{{ $_ := set $entry "valueFrom" $value.valueFrom -}}
 {{- else if and (kindIs "bool" $value) $value }}{{ $_ := set $entry "value" (include "weft.true" $name) -}}
 {{- else if kindIs "invalid" $value }}{{ $_ := set $entry "value" "" -}}
 {{- else }}{{ $_ := set $entry "value" (include "weft.text" $value) }}{{ end -}}
+{{- /* A quoted `on` must pass the same check as the boolean. */ -}}
+{{- if has (lower ($entry.value | default "")) $onWords }}{{ $_ := include "weft.true" $name }}{{ end -}}
 {{- include "weft.put" (dict "in" $container "to" "env" "add" $entry) -}}
 {{- end -}}
 {{- /* Adjust the capabilities, ports and probes that depend on these variables. */ -}}
-{{- if eq (include "weft.text" ($env.FAST_PATH | default "") | lower) "auto" -}}
+{{- if has (include "weft.text" ($env.FAST_PATH | default "") | lower) (concat $onWords (list "auto" "first-packet")) -}}
 {{- $capabilities := $container.securityContext.capabilities -}}
 {{- $_ := set $capabilities "add" (append $capabilities.add "BPF" | uniq) -}}
 {{- end -}}
