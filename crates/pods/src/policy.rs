@@ -57,6 +57,7 @@ pub fn start(
         drop_established: config.policy_established_drop,
         dns,
         has_multicast: config.multicast != MulticastDomains::Off,
+        multicast_namespaces: config.multicast.listed_namespaces(),
     };
     let engine = EngineHandle::start(engine_config, flows)?;
     if !config.policy_audit.is_empty() {

@@ -168,6 +168,7 @@ reasons! {
         StrictRpFilter,
         TakeoverClash,
         TakeoverUnfinished,
+        UnknownNamespace,
         UnknownTable,
         UnknownVariable,
         VirtualIpConflict,

@@ -37,6 +37,8 @@ pub struct PolicyConfig {
     pub dns: DnsConfig,
     /// Whether multicast datagrams must be filtered too.
     pub has_multicast: bool,
+    /// The namespaces that `MULTICAST` lists. The engine reports those that do not exist.
+    pub multicast_namespaces: Vec<String>,
 }
 
 /// An error of the policy engine.

@@ -11,12 +11,15 @@ use crate::nft::LOG_GROUP;
 use crate::objects::Problem;
 use crate::state::Direction;
 use weft_host::lock;
+use weft_host::text::join_first;
 
 /// Interval at which the counters of denied packets are read and the policy status report is
 /// refreshed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay between a change and the next policy status report.
 const REPORT_DELAY: Duration = Duration::from_millis(50);
+/// Maximum number of namespaces or policies that a condition names.
+const MAX_NAMED_ITEMS: usize = 3;
 
 impl Driver {
     pub(super) fn report_soon(&mut self) {
@@ -112,6 +115,7 @@ impl Driver {
                 "see `agent explain PolicyDnsFailed`",
             )
         }));
+        out.extend(self.unknown_namespaces());
         if let Some(why) = &self.sockets.log_error {
             out.push(Condition::new(
                 Health::Ok,
@@ -122,5 +126,32 @@ impl Driver {
             ));
         }
         out
+    }
+
+    /// Reports the namespaces that a setting lists, but that the cluster lacks.
+    fn unknown_namespaces(&self) -> Option<Condition> {
+        let known = &self.inputs.world.known;
+        let describe = |variable: &str, listed: &[String]| {
+            let is_missing =
+                |name: &&String| known.namespace_labels(&name.as_str().into()).is_none();
+            let missing = Vec::from_iter(listed.iter().filter(is_missing));
+            (self.inputs.synced && !missing.is_empty()).then(|| {
+                let names = join_first(missing.into_iter(), MAX_NAMED_ITEMS);
+                format!("{variable} lists namespaces that do not exist: {names}")
+            })
+        };
+        let audit = describe("POLICY_AUDIT", &known.audited_namespaces);
+        // After a typo in POLICY_AUDIT, policies that the operator only wants to try are enforced.
+        let health = if audit.is_some() { Health::Degraded } else { Health::Ok };
+        let multicast = describe("MULTICAST", &self.config.multicast_namespaces);
+        let messages = Vec::from_iter(audit.into_iter().chain(multicast));
+        (!messages.is_empty()).then(|| {
+            Condition::new(
+                health,
+                Reason::UnknownNamespace,
+                messages.join("; "),
+                "compare the names with `kubectl get namespaces`, and correct the variable",
+            )
+        })
     }
 }

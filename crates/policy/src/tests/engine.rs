@@ -17,6 +17,7 @@ use crate::objects::{LocalPod, PodRef};
 use crate::state::Protocol;
 use crate::world::{Change, PodAddressReport, Settings};
 use futures_util::future::BoxFuture;
+use weft_proto::api::Health;
 use weft_proto::settings::UnknownPods;
 use weft_testkit::{block_on, eventually};
 
@@ -75,7 +76,13 @@ pub(super) fn locals(numbers: &[usize]) -> Vec<LocalPod> {
 
 pub(super) fn config() -> PolicyConfig {
     let settings = Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: true };
-    PolicyConfig { settings, drop_established: true, dns: Default::default(), has_multicast: false }
+    PolicyConfig {
+        settings,
+        drop_established: true,
+        dns: Default::default(),
+        has_multicast: false,
+        multicast_namespaces: Vec::new(),
+    }
 }
 
 pub(super) fn start(node: &Node, config: PolicyConfig) -> EngineHandle {
@@ -567,4 +574,20 @@ fn remove_deletes_the_table() {
     assert!(node.ns.run(crate::engine::remove).unwrap());
     assert!(!node.ns.run(crate::engine::remove).unwrap());
     assert!(!node.ns.sh("nft list ruleset").contains("weft-policy"));
+}
+
+#[test]
+fn a_listed_namespace_that_does_not_exist_is_reported() {
+    let node = Node::new(3);
+    let multicast_namespaces = vec!["default".to_owned(), "robots".to_owned()];
+    let engine = start_synced(&node, PolicyConfig { multicast_namespaces, ..config() });
+    let is_reported = |health, ending: &str| matches!(&engine.conditions()[..], [found] if found.health == health && found.message.ends_with(ending));
+    eventually("a note", || {
+        is_reported(Health::Ok, "MULTICAST lists namespaces that do not exist: robots")
+    });
+    engine.submit(vec![
+        Change::AuditedNamespaces(vec!["default".to_owned(), "shpo".to_owned()]),
+        Change::Namespace(from_json(json!({"metadata": {"name": "robots"}}))),
+    ]);
+    eventually("a problem", || is_reported(Health::Degraded, "exist: shpo"));
 }
