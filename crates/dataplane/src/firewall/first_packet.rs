@@ -34,7 +34,8 @@ pub(super) fn add_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
     // Otherwise `agent flows` would show the agent's requests to the export program.
     add("local", Rule::default().has_priority(tc_priority(Signal::Export)).notrack());
     add("handover", handover_rule(queue));
-    add("first-packets", select(Rule::default().ct_new(), Signal::FirstRequest));
+    // Policy may keep an open flow without replies although it denies new ones.
+    add("first-packets", select(Rule::default().first_request(), Signal::FirstRequest));
     add("first-packets", select(Rule::default().first_reply(), Signal::FirstReply));
     let translated = between_pods(Rule::default().ct_new().was_snat());
     add("first-packets", translated.set_priority(tc_priority(Signal::SourceNat)));

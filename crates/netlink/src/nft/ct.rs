@@ -48,6 +48,27 @@ impl Rule {
         self.load_directed_ct(NFT_CT_PROTO_DST, false, reg)
     }
 
+    /// Matches a connection whose destination port before DNAT is `port`. The rule must also match
+    /// the protocol.
+    pub fn original_dport(self, port: u16) -> Self {
+        self.load_original_dport(REG).equals(REG, &port.to_be_bytes())
+    }
+
+    /// Matches the packet that creates a conntrack entry. [`Self::ct_new`] also matches the later
+    /// ones, until there is a reply.
+    pub fn first_request(self) -> Self {
+        self.ct_new()
+            .load_ct(NFT_CT_STATUS)
+            .mask(REG, &IPS_CONFIRMED.to_ne_bytes())
+            .equals(REG, &[0; 4])
+    }
+
+    /// Matches the packets of a UDP flow whose first packet has passed all hooks, even if the flow
+    /// has had no reply. The kernel discards the entry of a first packet that is dropped.
+    pub fn admitted_udp_flow(self) -> Self {
+        self.l4proto(IPPROTO_UDP).has_ct_status(IPS_CONFIRMED)
+    }
+
     /// Matches the first packet in a connection's reply direction.
     pub fn first_reply(self) -> Self {
         self.load_directed_ct(NFT_CT_PKTS, true, REG)

@@ -29,6 +29,7 @@ use crate::nft::elements::{key_address, resolved_set_id};
 use crate::nft::layout::{Families, layout};
 use crate::nft::model::{Edit, Observed, diff};
 use crate::nft::multicast::with_multicast_chain;
+use crate::nft::one_way_flows::keep_one_way_flows;
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::nft::{LOG_GROUP, TABLE, kernel};
@@ -352,11 +353,19 @@ impl Driver {
     fn apply_retained(&mut self) -> Result<(), PolicyError> {
         let Stage::Retaining(retained) = &self.rules.stage else { return Ok(()) };
         let edit = self.retained_edit(retained, &self.rules.observed);
-        let edit = with_multicast_chain(edit, &self.rules.observed, self.config.has_multicast);
+        let edit = self.with_configured_chains(edit, &self.rules.observed);
         self.write(&edit)?;
         self.rules.observed.apply(&edit);
         self.rules.converged = true;
         Ok(())
+    }
+
+    /// Adds the chains to `edit` that depend on the configuration instead of the policy.
+    fn with_configured_chains(&self, mut edit: Edit, observed: &Observed) -> Edit {
+        if !self.config.drop_established {
+            keep_one_way_flows(&mut edit, observed);
+        }
+        with_multicast_chain(edit, observed, self.config.has_multicast)
     }
 
     fn retained_edit(&self, retained: &RetainedRules, observed: &Observed) -> Edit {
@@ -411,7 +420,7 @@ impl Driver {
                 Stage::Retaining(retained) => self.retained_edit(retained, &observed),
                 _ => diff(&layout(self.inputs.world.state(), self.rules.families), &observed),
             };
-            let edit = with_multicast_chain(edit, &observed, self.config.has_multicast);
+            let edit = self.with_configured_chains(edit, &observed);
             let unchanged = edit.is_empty();
             let retaining = matches!(self.rules.stage, Stage::Retaining(_));
             let result = if unchanged { Ok(()) } else { self.transact(&edit) };

@@ -9,6 +9,7 @@
 //! ```
 //!
 //! In `forward`, a SYN that reuses the conntrack entry of a reset connection does not count as established.
+//! Each chain consults [`one_way_flows`] before it evaluates the policy.
 //!
 //! `output` handles packets that kube-proxy's IPVS mode passes on to a pod. They look locally
 //! generated, have the client's source address, and never traverse `forward`.
@@ -27,6 +28,7 @@ use super::dispatch::dispatch_rule;
 use super::elements::{hairpin_set_name, name, to_node_set_name};
 use super::ended_flows::drop_replies;
 use super::model::{BASE_CHAINS, ChainSpec, Desired};
+use super::one_way_flows;
 use crate::state::Slot;
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::nft::types::Hook;
@@ -91,7 +93,12 @@ fn forward() -> ChainSpec {
             .verdict(NFT_GOTO, Some(&name("judge", family)))
     });
     let established = Rule::default().established().verdict(NF_ACCEPT, None);
-    let own = [established, drop_replies(Family::V4), drop_replies(Family::V6)];
+    let own = [
+        established,
+        drop_replies(Family::V4),
+        drop_replies(Family::V6),
+        one_way_flows::jump_rule(),
+    ];
     base_chain(
         NF_INET_FORWARD,
         0,
@@ -107,6 +114,7 @@ fn output() -> ChainSpec {
         drop_replies(Family::V6),
         Rule::default().tcp_not_syn().verdict(NFT_JUMP, Some(LOST_CHAIN)),
         Rule::default().source_local().verdict(NF_ACCEPT, None),
+        one_way_flows::jump_rule(),
     ];
     base_chain(
         NF_INET_LOCAL_OUT,
@@ -119,6 +127,7 @@ fn input() -> ChainSpec {
     let own = [
         Rule::default().established_or_untracked().verdict(NF_ACCEPT, None),
         Rule::default().tcp_not_syn().verdict(NFT_GOTO, Some(LOST_CHAIN)),
+        one_way_flows::jump_rule(),
     ];
     let by_source = Family::ALL.map(|family| dispatch_rule(Slot::ClusterEgress, family));
     base_chain(NF_INET_LOCAL_IN, PRIORITY_AFTER_IPVS, own.into_iter().chain(by_source).collect())

@@ -3,7 +3,7 @@
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_proto::Family;
 
-use super::elements::map_name;
+use super::elements::{hairpin_set_name, map_name};
 use crate::state::{Direction, Slot};
 
 /// Returns the rule that jumps to the local pod's chain for one class of connections (`slot`).
@@ -18,4 +18,18 @@ pub(super) fn dispatch_rule(slot: Slot, family: Family) -> Rule {
 /// Loads the local pod's address: the source for egress, the destination for ingress.
 pub(super) fn load_pod_address(rule: Rule, direction: Direction, family: Family) -> Rule {
     rule.load_address(direction == Direction::Egress, family, REG)
+}
+
+/// Matches the packets that a restricted pod sends to itself through a Service.
+pub(super) fn match_hairpin(family: Family) -> Rule {
+    Rule::default()
+        .family(family)
+        .load_address(true, family, REG)
+        .load_address(false, family, REG + address_registers(family))
+        .lookup(&hairpin_set_name(family), REG, None)
+}
+
+/// Returns the number of 4-byte registers that an address occupies.
+pub(super) fn address_registers(family: Family) -> u32 {
+    family.address_len() as u32 / 4
 }

@@ -22,14 +22,14 @@ use std::net::IpAddr;
 use weft_proto::Family;
 
 use super::base_chains::{LOST_CHAIN, lost_rules, update_base_chains};
-use super::dispatch::{dispatch_rule, load_pod_address};
+use super::dispatch::{address_registers, dispatch_rule, load_pod_address, match_hairpin};
 use super::elements::{
     address_key, address_set, chain_name, counter_set, denied_port_set, direction_name,
     hairpin_set_name, keys, map_name, name, pair_key, pair_set, port_keys, port_range_set,
     protocol_key, protocol_set, rate_limit_set, set_name, shape, to_node_set_name, verdict_map,
 };
 use super::model::{ChainSpec, Desired, Elements, Key, Set, Shape};
-use super::{LOG_GROUP, ended_flows};
+use super::{LOG_GROUP, ended_flows, one_way_flows};
 use crate::state::{
     Action, Chain, ChainId, Direction, Peers, PolicyState, Ports, Protocol, SetId, SetKind, Slot,
     Subject,
@@ -172,6 +172,7 @@ pub(crate) fn fixed_layout() -> Desired {
     };
     chain(TRACKING_CHAIN.to_owned(), vec![Rule::default().established().verdict(NF_ACCEPT, None)]);
     chain(LOST_CHAIN.to_owned(), lost_rules());
+    chain(one_way_flows::CHAIN.to_owned(), Vec::new());
     for family in Family::ALL {
         chain(name("judge", family), judge_rules(family));
         let both =
@@ -233,19 +234,8 @@ pub(crate) fn deny_name(direction: Direction, family: Family) -> String {
     name(&format!("deny-{}", direction_name(direction)), family)
 }
 
-/// Returns the number of 4-byte registers that an address occupies.
-fn address_registers(family: Family) -> u32 {
-    family.address_len() as u32 / 4
-}
-
 fn judge_rules(family: Family) -> Vec<Rule> {
-    let words = address_registers(family);
-    let same = Rule::default()
-        .family(family)
-        .load_address(true, family, REG)
-        .load_address(false, family, REG + words)
-        .lookup(&hairpin_set_name(family), REG, None)
-        .verdict(NFT_GOTO, Some(&name(HAIRPIN_CHAIN, family)));
+    let same = match_hairpin(family).verdict(NFT_GOTO, Some(&name(HAIRPIN_CHAIN, family)));
     // A connection whose conntrack entry was deleted must not be recreated in reverse, as if the
     // pod had opened it.
     let stray = Rule::default().tcp_not_syn().verdict(NFT_JUMP, Some(&name(STRAY, family)));
@@ -275,15 +265,28 @@ pub(crate) fn chain_layout(
     let name = chain_name(chain.direction, family, id);
     let main_name = format!("{name}.main");
     let mut out = Desired::default();
+    let has_domain = |rule: &crate::state::Rule| {
+        rule.action == Action::Accept
+            && matches!(&rule.peers, Peers::Set(id) if kinds(id) == Some(SetKind::Resolved))
+    };
     let mut write = |tier: &str, rules: &[crate::state::Rule]| -> Vec<Vec<u8>> {
         let mut written = Vec::new();
         // Rules with the same ports are adjacent and share their port sets.
         for (at, alike) in rules.chunk_by(|one, next| one.ports == next.ports).enumerate() {
             let ports = port_matches(&alike[0].ports, &format!("{name}.{tier}{at}"), &mut out.sets);
-            let rules = alike.iter().flat_map(|rule| {
-                encode_rule(rule, &ports, chain.direction, family, &main_name, kinds)
-            });
-            written.extend(rules);
+            for (index, rule) in alike.iter().enumerate() {
+                written.extend(encode_rule(
+                    rule,
+                    &ports,
+                    chain.direction,
+                    family,
+                    &main_name,
+                    kinds,
+                ));
+                if has_domain(rule) && !alike.get(index + 1).is_some_and(has_domain) {
+                    written.extend(ports.iter().filter_map(PortMatch::keep_one_way_flows));
+                }
+            }
         }
         written
     };
@@ -309,6 +312,28 @@ enum PortMatch {
     Range(Protocol, u16, u16),
     /// The ports in the set with this name.
     Set(Protocol, String),
+}
+
+impl PortMatch {
+    fn start_rule(&self) -> Rule {
+        let out = Rule::default();
+        match self {
+            Self::Any => out,
+            Self::Range(proto, 0, u16::MAX) => out.l4proto(*proto as u8),
+            Self::Range(proto, first, last) => out.l4proto(*proto as u8).dport(*first, *last),
+            Self::Set(proto, set) => {
+                out.l4proto(*proto as u8).load_dport(REG).lookup(set, REG, None)
+            }
+        }
+    }
+
+    /// Returns the rule that allows the open [one-way flows](one_way_flows) to these ports after
+    /// their address has expired from a domain pattern's set. If a policy change denies such a flow,
+    /// the conntrack scan ends it like any other.
+    fn keep_one_way_flows(&self) -> Option<Vec<u8>> {
+        matches!(self, Self::Any | Self::Range(Protocol::Udp, ..) | Self::Set(Protocol::Udp, _))
+            .then(|| self.start_rule().admitted_udp_flow().verdict(NFT_RETURN, None).build())
+    }
 }
 
 /// Converts a rule's ports to alternative nftables matches, one of which must match. A long list of
@@ -343,15 +368,7 @@ fn encode_rule(
     kinds: &SetKindLookup<'_>,
 ) -> Vec<Vec<u8>> {
     let one = |port: &PortMatch| {
-        let out = Rule::default();
-        let mut out = match port {
-            PortMatch::Any => out,
-            PortMatch::Range(proto, 0, u16::MAX) => out.l4proto(*proto as u8),
-            PortMatch::Range(proto, first, last) => out.l4proto(*proto as u8).dport(*first, *last),
-            PortMatch::Set(proto, set) => {
-                out.l4proto(*proto as u8).load_dport(REG).lookup(set, REG, None)
-            }
-        };
+        let mut out = port.start_rule();
         if let Peers::Set(id) = &rule.peers {
             let kind = kinds(id)?;
             out = out.family(family);

@@ -15,6 +15,7 @@ pub mod kernel;
 pub(crate) mod layout;
 pub(crate) mod model;
 pub(crate) mod multicast;
+pub(crate) mod one_way_flows;
 pub(crate) mod retained;
 pub(crate) mod track;
 

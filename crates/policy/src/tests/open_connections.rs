@@ -9,7 +9,7 @@ use weft_testkit::eventually;
 
 use super::engine::{config, flush, from_json, locals, namespace, pod, start};
 use super::topology::{Node, passes};
-use crate::engine::EngineHandle;
+use crate::engine::{EngineHandle, PolicyConfig};
 use crate::world::Change;
 
 const SERVER: usize = 1;
@@ -20,7 +20,11 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
 const POLICIES: [(&str, &str); 2] = [("server", "Ingress"), ("client", "Egress")];
 
 fn start_without_policy(node: &Node) -> EngineHandle {
-    let engine = start(node, config());
+    start_with_config(node, config())
+}
+
+fn start_with_config(node: &Node, config: PolicyConfig) -> EngineHandle {
+    let engine = start(node, config);
     engine.set_local_pods(locals(&[SERVER, CLIENT]));
     let [server, client] = ["server", "client"].map(|app| json!({"app": app}));
     engine.submit(vec![namespace(), pod(SERVER, &server), pod(CLIENT, &client)]);
@@ -75,6 +79,25 @@ fn a_late_reply_does_not_revive_a_denied_udp_flow() {
         for [client, server] in &flows {
             assert!(delivers(client, server, true) && delivers(server, client, true));
         }
+    }
+}
+
+#[test]
+fn a_one_way_flow_survives_only_an_egress_denial_and_only_if_connections_are_kept() {
+    for (policy, keep) in POLICIES.into_iter().flat_map(|policy| [(policy, true), (policy, false)])
+    {
+        let node = Node::new(2);
+        let engine = start_with_config(&node, PolicyConfig { drop_established: !keep, ..config() });
+        let [client, later, server] =
+            [CLIENT, CLIENT, SERVER].map(|pod| udp_socket(&node, pod, keep));
+        assert!(delivers(&client, &server, true));
+        engine.submit(vec![deny_all("deny", policy)]);
+        flush(&engine);
+        let survives = keep && policy.1 == "Egress";
+        assert_eq!(delivers(&client, &server, survives), survives, "{policy:?}\n{}", node.rules());
+        // A denied packet must not open the way for the next one.
+        later.send_to(b"x", server.local_addr().unwrap()).unwrap();
+        assert!(!delivers(&later, &server, false), "{policy:?}\n{}", node.rules());
     }
 }
 

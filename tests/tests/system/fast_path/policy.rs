@@ -14,10 +14,12 @@ use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
 use weft_tests::policy_lab::{LabPod, PolicyLab};
+use weft_tests::services::echo::{ECHO_PORT, EchoServer, Transport};
 use weft_tests::stream::SteadyStream;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
 use super::closing::exchange_until_fast;
+use super::first_packet::open_untracked_from;
 use super::{
     CLIENT_PORT, PORT, SERVICE_IP, dial_in, install_proxy_rules, reset_on_close, slow_path_packets,
     wait_streams_fast,
@@ -90,6 +92,39 @@ fn a_port_that_is_reused_after_a_reset_is_subject_to_the_current_policy() -> Res
         let error = dial_in(&netns, client.address, at).err();
         let errno = error.as_ref().and_then(|error| error.downcast_ref::<Errno>());
         ensure!(errno == Some(&Errno::ETIMEDOUT), "a denied connection: {error:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_kept_udp_flow_without_replies_does_not_admit_new_flows() -> Result {
+    let lab = PolicyLab::start(|builder| {
+        builder.nodes(1).env("POLICY_ESTABLISHED", "keep").env("FAST_PATH", "first-packet")
+    })?;
+    lab.api.put(&objects::namespace("shop", &[]))?;
+    let [client, server] =
+        [start_pod(&lab, "client", 1, "client")?, start_pod(&lab, "server", 1, "server")?];
+    let [client_netns, server_netns] = [&client, &server].map(|pod| Netns::named(&pod.plan.netns));
+    let _echo = EchoServer::start(&server_netns, "server")?;
+    let echo = SocketAddr::new(server.address, ECHO_PORT);
+    open_untracked_from(lab.cluster.node(1), &client_netns, Transport::Udp, echo)?;
+    let sink = server_netns.run(|| UdpSocket::bind((server.address, 514)))??;
+    let delivers = |socket: &UdpSocket, timeout| -> Result<bool> {
+        sink.set_read_timeout(Some(timeout))?;
+        socket.send_to(b"x", sink.local_addr()?)?;
+        Ok(sink.recv(&mut [0]).is_ok())
+    };
+    let open = || client_netns.run(|| UdpSocket::bind((client.address, 0)));
+    let [one_way, answered, late] = [open()??, open()??, open()??];
+    ensure!(delivers(&one_way, WAIT_TIMEOUT)? && delivers(&answered, WAIT_TIMEOUT)?);
+    let spec = json!({"podSelector": {}, "policyTypes": ["Egress"]});
+    lab.api.put(&objects::network_policy("shop", "closed", spec))?;
+    lab.converge_on(&[1])?;
+    // The fast path would need to learn a verdict for each direction.
+    sink.send_to(b"x", answered.local_addr()?)?;
+    for _ in 0..3 {
+        ensure!(delivers(&one_way, WAIT_TIMEOUT)?, "the open flow was cut off");
+        ensure!(!delivers(&late, Duration::from_millis(300))?, "a new flow was allowed");
     }
     Ok(())
 }

@@ -1,10 +1,13 @@
 //! How long addresses stay allowed: TTLs, policy changes, restarts and repairs.
 
+use std::net::UdpSocket;
+use std::time::Duration;
+
 use anyhow::ensure;
 use weft_tests::conditions::wait_healthy;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
-use super::lab::{HOSTS, Lab, NAMES, host};
+use super::lab::{HOSTS, Lab, NAMES, host, policy};
 
 #[test]
 #[ignore = "needs CoreDNS: make e2e"]
@@ -31,6 +34,38 @@ fn open_connections_outlive_the_ttl_but_not_their_rule() -> Result {
         kept.iter_mut().try_for_each(|it| it.request().map(drop))?;
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "needs CoreDNS: make e2e"]
+fn a_udp_flow_without_replies_outlives_the_ttl_but_not_its_rule() -> Result {
+    const SYSLOG_PORT: u16 = 514;
+    let lab = Lab::start(&[("POLICY_DNS_MIN_TTL", "3s")])?;
+    let allow = |names| {
+        lab.inner.api.put(&policy("shop", names, SYSLOG_PORT))?;
+        lab.inner.converge()
+    };
+    allow(NAMES)?;
+    let server = lab.inner.cluster.underlay().run(|| UdpSocket::bind((host(1), SYSLOG_PORT)))??;
+    let open =
+        || Ok::<_, anyhow::Error>(lab.netns("shop/web").run(|| UdpSocket::bind("0.0.0.0:0"))??);
+    let delivers = |client: &UdpSocket, timeout| -> Result<bool> {
+        server.set_read_timeout(Some(timeout))?;
+        client.send_to(b"x", server.local_addr()?)?;
+        Ok(server.recv(&mut [0]).is_ok())
+    };
+    let (early, late, silence) = (open()?, open()?, Duration::from_millis(300));
+    lab.resolve("shop/web", "h1.cdn.test")?;
+    ensure!(delivers(&early, WAIT_TIMEOUT)?);
+    wait_until("the TTL to expire", WAIT_TIMEOUT, || {
+        ensure!(delivers(&early, WAIT_TIMEOUT)?);
+        let table = lab.inner.cluster.node(1).exec(&["nft", "list table inet weft-policy"])?;
+        Ok(!table.contains(&host(1).to_string()))
+    })?;
+    ensure!(delivers(&early, WAIT_TIMEOUT)?, "the open flow was cut off");
+    ensure!(!delivers(&late, silence)? && !delivers(&late, silence)?, "a new flow was allowed");
+    allow(&["*.app.test"])?;
+    wait_until("the end of the flow", WAIT_TIMEOUT, || Ok(!delivers(&early, silence)?)).map(drop)
 }
 
 /// cilium#21059, cilium#30984. The client also ignores the TTL of one second (cilium#14320).
