@@ -33,11 +33,11 @@ impl ResponseReader {
             NetSlice::Arp(_) => return None,
         };
         let answers = match packet.transport? {
-            TransportSlice::Udp(datagram) => Vec::from_iter(Answer::parse(datagram.payload())),
+            TransportSlice::Udp(datagram) => Answer::parse(datagram.payload()),
             TransportSlice::Tcp(segment) => {
                 let key = (SocketAddr::new(client, segment.destination_port()), server);
                 let messages = self.streams.add_segment(key, &segment, now);
-                messages.iter().filter_map(|it| Answer::parse(it)).collect()
+                messages.iter().flat_map(|message| Answer::parse(message)).collect()
             }
             _ => return None,
         };

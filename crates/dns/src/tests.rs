@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use etherparse::{IpNumber, Ipv4Header, TcpHeader};
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, CNAME};
+use hickory_proto::rr::rdata::{A, CNAME, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use proptest::prelude::*;
 
@@ -28,8 +28,9 @@ fn response(question: &str, records: &[(&str, &str)]) -> Message {
 }
 
 fn parse(message: &Message) -> Option<String> {
-    Answer::parse(&message.to_vec().unwrap())
-        .map(|it| format!("{} {:?}", it.names.join(" "), it.addresses))
+    let answers = Answer::parse(&message.to_vec().unwrap()).into_iter();
+    let shown = answers.map(|answer| format!("{} {:?}", answer.names.join(" "), answer.addresses));
+    shown.reduce(|all, next| format!("{all}, {next}"))
 }
 
 /// Returns a response with the length prefix of DNS over TCP.
@@ -73,6 +74,24 @@ fn only_records_that_the_question_leads_to_count() {
     assert_eq!(parse(&message), None);
     assert_eq!(parse(&response("a.io", &[("a.io", "b.io"), ("b.io", "a.io")])), None);
     assert_eq!(parse(&response("x!a.io", &[("x!a.io", "192.0.2.1")])), None);
+}
+
+#[test]
+fn additional_addresses_count_only_for_srv_targets_in_the_same_domain() {
+    let srv_response = |question: &str, target: &str| {
+        let mut message = response(question, &[]);
+        let data = RData::SRV(SRV::new(0, 0, 80, Name::from_ascii(target).unwrap()));
+        message.add_answer(Record::from_rdata(message.queries[0].name.clone(), 30, data));
+        let addresses = [("db.a.io", "192.0.2.1"), ("other.a.io", "192.0.2.2")];
+        message.additionals = response(question, &addresses).answers;
+        parse(&message)
+    };
+    for question in ["_db._tcp.a.io", "_db._tcp.db.A.io", "a.io"] {
+        assert_eq!(srv_response(question, "DB.a.io.").unwrap(), "db.a.io [192.0.2.1]");
+    }
+    for question in ["_db._tcp.b.io", "_db._tcp.x.a.io", "_db.a.io", "_db._tcp"] {
+        assert_eq!(srv_response(question, "db.a.io."), None, "{question}");
+    }
 }
 
 #[test]
