@@ -96,6 +96,7 @@ impl DnsObserver {
         for pod in pods {
             self.pod_addresses.extend(pod.addresses.iter().map(|it| (*it, pod.addresses.clone())));
         }
+        resolved.set_namespaces(pods);
         if resolved.remove_clients(|it| gone.contains(it) || !self.pod_addresses.contains_key(it)) {
             self.write_grants(Vec::new(), &self.expired_grants(resolved), resolved);
         }

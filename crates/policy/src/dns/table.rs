@@ -1,6 +1,7 @@
 //! The table `inet weft-dns`, which passes the responses of trusted DNS servers to the agent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use weft_netlink::nft::expr::{REG, Rule, octets};
 use weft_netlink::nft::fib::supports_rule;
 use weft_netlink::nft::queue::QueueExpression;
 use weft_netlink::nft::table::{ChainSpec, Element, SetSpec, Table};
-use weft_netlink::nft::types::{IPV4, IPV6};
+use weft_netlink::nft::types::{CLASSID, IPV4, IPV6};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_proto::Family;
@@ -22,8 +23,9 @@ const DNS_PORT: u16 = 53;
 const CHAIN_PRIORITY: i32 = -160;
 /// The fast path learns no flow from a packet that has a tc priority. This is `TC_PRIO_INTERACTIVE`.
 const RESPONSE_TC_PRIORITY: u32 = 6;
-/// The rate limits for one pod address. Further packets are delivered without being read.
+/// The rate limit for the pods of one namespace. Further packets are delivered without being read.
 const QUEUED_PACKETS_PER_SECOND: u64 = 20_000;
+/// The rate limit for one pod address.
 const LOGGED_PACKETS_PER_SECOND: u64 = 200;
 const PACKET_BURST: u32 = 1000;
 const MAX_RATE_LIMITERS: u32 = 4096;
@@ -33,7 +35,9 @@ const LOG_SNAPLEN: u32 = 4096;
 /// The names of a set for IPv4 and for IPv6.
 type SetNames = [&'static str; 2];
 const CLIENTS: SetNames = ["clients4", "clients6"];
-const QUEUE_RATES: SetNames = ["queue-rates4", "queue-rates6"];
+/// Maps each client to the number of its namespace.
+const NAMESPACES: SetNames = ["namespaces4", "namespaces6"];
+const QUEUE_RATES: &str = "namespace-rates";
 const LOG_RATES: SetNames = ["log-rates4", "log-rates6"];
 
 fn of_family(names: SetNames, family: Family) -> &'static str {
@@ -45,8 +49,8 @@ fn of_family(names: SetNames, family: Family) -> &'static str {
 pub(super) struct ResponseSelection {
     /// The trusted servers, besides the processes on this node.
     pub servers: Vec<IpNet>,
-    /// The pods whose responses wait in the queue.
-    pub queued_clients: BTreeSet<IpAddr>,
+    /// The pods whose responses wait in the queue, each with a number for its namespace.
+    pub queued_clients: BTreeMap<IpAddr, u32>,
     /// Whether the agent gets copies of the responses to all other local pods.
     pub copies_other_responses: bool,
 }
@@ -65,12 +69,17 @@ pub(super) struct ResponseTable {
 impl ResponseTable {
     /// Prepares a rebuild. Existing rules stay until the first [`Self::write`].
     pub(super) fn open() -> Result<Self, NetlinkError> {
+        let limiters = |name, key| {
+            SetSpec::new(name, &[key], &[]).dynamic(MAX_RATE_LIMITERS, Some(RATE_LIMITER_TIMEOUT))
+        };
         let sets = Family::ALL.into_iter().zip([IPV4, IPV6]).flat_map(|(family, key)| {
-            let set = |names| SetSpec::new(of_family(names, family), &[key], &[]);
-            let limiters =
-                |names| set(names).dynamic(MAX_RATE_LIMITERS, Some(RATE_LIMITER_TIMEOUT));
-            [set(CLIENTS), limiters(QUEUE_RATES), limiters(LOG_RATES)]
+            [
+                SetSpec::new(of_family(CLIENTS, family), &[key], &[]),
+                SetSpec::new(of_family(NAMESPACES, family), &[key], &[CLASSID]),
+                limiters(of_family(LOG_RATES, family), key),
+            ]
         });
+        let sets = sets.chain([limiters(QUEUE_RATES, CLASSID)]);
         let mut table = Table::open(NFPROTO_INET, TABLE, sets.collect())?;
         table.begin_rebuild()?;
         Ok(Self { table, queue_expression: None, elements: BTreeSet::new() })
@@ -96,14 +105,18 @@ impl ResponseTable {
             self.queue_expression =
                 Some(if has_native { QueueExpression::Native } else { QueueExpression::Xtables });
         }
-        let element = |it: &IpAddr| Element {
-            set: of_family(CLIENTS, Family::of(*it)),
-            key: octets(*it),
-            value: Vec::new(),
+        let elements = |(client, namespace): (&IpAddr, &u32)| {
+            [(CLIENTS, Vec::new()), (NAMESPACES, namespace.to_ne_bytes().into())].map(
+                |(names, value)| Element {
+                    set: of_family(names, Family::of(*client)),
+                    key: octets(*client),
+                    value,
+                },
+            )
         };
         let old = std::mem::replace(
             &mut self.elements,
-            selection.queued_clients.iter().map(element).collect(),
+            selection.queued_clients.iter().flat_map(elements).collect(),
         );
         self.table.replace_elements(&old, &self.elements)?;
         self.table.set_chains(self.chains(selection))
@@ -117,22 +130,32 @@ impl ResponseTable {
                 .oif_prefix(BRIDGE)
                 .not_oif(VXLAN)
         };
+        // A Service may have another target port, such as that of an unprivileged CoreDNS.
+        let to_dns_service = || {
+            [IPPROTO_UDP, IPPROTO_TCP].into_iter().map(|protocol| {
+                let query = Rule::default().l4proto(protocol).original_dport(DNS_PORT);
+                query.in_direction(true).oif_prefix(BRIDGE).not_oif(VXLAN)
+            })
+        };
+        // Only replies to a query of the pod count.
+        let forward = to_dns_service().chain([from_dns_port().in_direction(true)]);
+        // The responses of NodeLocal DNSCache are untracked. IPVS sends the packets of pods through
+        // this hook too, so the source must be checked. On other ports, this node is not trusted by
+        // default, because a Service could point to a process that echoes its input.
+        let output = once(from_dns_port().source_local().goto("trusted"))
+            .chain(to_dns_service().map(|rule| rule.source_local().goto("servers")));
         let servers = selection
             .servers
             .iter()
             .map(|it| Rule::default().family(Family::of_net(it)).source(*it).goto("trusted"));
         let trusted = Family::ALL.into_iter().flat_map(|it| self.trusted_rules(it, selection));
         vec![
-            // Only replies to a query of the pod count.
-            ChainSpec::new("forward", [from_dns_port().in_direction(true).goto("servers")])
-                .with_hook("filter", NF_INET_FORWARD, CHAIN_PRIORITY),
-            // The responses of NodeLocal DNSCache are untracked. IPVS sends the packets of pods through
-            // this hook too, so the source must be checked.
-            ChainSpec::new("output", [from_dns_port().source_local().goto("trusted")]).with_hook(
+            ChainSpec::new("forward", forward.map(|rule| rule.goto("servers"))).with_hook(
                 "filter",
-                NF_INET_LOCAL_OUT,
+                NF_INET_FORWARD,
                 CHAIN_PRIORITY,
             ),
+            ChainSpec::new("output", output).with_hook("filter", NF_INET_LOCAL_OUT, CHAIN_PRIORITY),
             ChainSpec::new("servers", servers),
             ChainSpec::new("trusted", trusted),
         ]
@@ -140,22 +163,38 @@ impl ResponseTable {
 
     fn trusted_rules(&self, family: Family, selection: &ResponseSelection) -> Vec<Rule> {
         let load_client = || Rule::default().family(family).load_address(false, family, REG);
-        let limit =
-            |rule: Rule, names, rate| {
-                rule.set_priority(RESPONSE_TC_PRIORITY)
+        let [clients, namespaces] =
+            [CLIENTS, NAMESPACES].map(|names| self.table.set_name(of_family(names, family)));
+        let mut rules = Vec::new();
+        if let Some(expression) = self.queue_expression {
+            // The number passes through the tc priority, because `nft list` crashes on a rule that
+            // uses the result of a map lookup as a key.
+            let namespace = load_client().lookup(&namespaces, REG, Some(REG)).store_priority();
+            rules.push(
+                namespace
+                    .load_priority(REG)
+                    .limit_per_key(QUEUE_RATES, REG, QUEUED_PACKETS_PER_SECOND, PACKET_BURST)
+                    .set_priority(RESPONSE_TC_PRIORITY)
+                    .queue_or_accept(expression, DNS_QUEUE),
+            );
+            rules
+                .push(load_client().lookup(&clients, REG, None).set_priority(RESPONSE_TC_PRIORITY));
+        }
+        if selection.copies_other_responses {
+            rules.push(
+                load_client()
+                    .not_in(&clients, REG)
+                    .set_priority(RESPONSE_TC_PRIORITY)
                     .load_address(false, family, REG)
-                    .limit_per_key(of_family(names, family), REG, rate, PACKET_BURST)
-            };
-        let clients = self.table.set_name(of_family(CLIENTS, family));
-        let queue = self.queue_expression.map(|expression| {
-            limit(load_client().lookup(&clients, REG, None), QUEUE_RATES, QUEUED_PACKETS_PER_SECOND)
-                .queue_or_accept(expression, DNS_QUEUE)
-        });
-        let log =
-            selection.copies_other_responses.then(|| {
-                limit(load_client().not_in(&clients, REG), LOG_RATES, LOGGED_PACKETS_PER_SECOND)
-                    .log(TABLE, DNS_QUEUE, LOG_SNAPLEN)
-            });
-        queue.into_iter().chain(log).collect()
+                    .limit_per_key(
+                        of_family(LOG_RATES, family),
+                        REG,
+                        LOGGED_PACKETS_PER_SECOND,
+                        PACKET_BURST,
+                    )
+                    .log(TABLE, DNS_QUEUE, LOG_SNAPLEN),
+            );
+        }
+        rules
     }
 }

@@ -1,6 +1,6 @@
 //! What the cluster state says about rules with `domainNames`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -50,8 +50,9 @@ impl World {
         self.owner(address).map_or_else(|| self.known.dns_pods.contains(&address), is_dns_pod)
     }
 
-    /// Returns the addresses of the local pods that have a rule with `domainNames`.
-    pub(crate) fn domain_clients(&self) -> BTreeSet<IpAddr> {
+    /// Returns the addresses of the local pods that have a rule with `domainNames`. Those of one
+    /// namespace map to the same number.
+    pub(crate) fn domain_clients(&self) -> BTreeMap<IpAddr, u32> {
         let state = self.state();
         let is_domain_set = |id| matches!(state.sets.get(id), Some((SetKind::Resolved, _)));
         let has_domains = |id: &ChainId| {
@@ -63,7 +64,12 @@ impl World {
             .subjects
             .iter()
             .filter(|(_, it)| it.egress.iter().chain(&it.cluster_egress).any(has_domains));
-        subjects.map(|(address, _)| *address).collect()
+        let mut numbers = BTreeMap::new();
+        let with_number = |((&address, _), unused): ((&IpAddr, _), u32)| {
+            let namespace = self.pod_at(address).map(|pod| pod.namespace);
+            (address, *numbers.entry(namespace).or_insert(unused))
+        };
+        subjects.zip(1..).map(with_number).collect()
     }
 
     /// Returns true if a domain pattern's set may have admitted an open connection. The TTL does not

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use super::groups::SetDef;
 use super::naming;
-use crate::objects::Text;
 use crate::objects::domain::matching_patterns;
+use crate::objects::{LocalPod, Text};
 use crate::state::SetId;
 
 const MAX_ADDRESSES_PER_CLIENT: usize = 4096;
@@ -57,6 +57,8 @@ pub(crate) struct ResolvedAddresses {
     /// The sets of the domain patterns that are in the kernel.
     sets: BTreeSet<SetId>,
     clients: BTreeMap<IpAddr, BTreeMap<IpAddr, Entry>>,
+    /// The namespace of each client that is a Kubernetes pod.
+    namespaces: BTreeMap<IpAddr, Text>,
     /// The client, server and name of the entries of deleted pods, oldest first.
     deleted_pod_names: VecDeque<([IpAddr; 2], Text)>,
 }
@@ -64,6 +66,14 @@ pub(crate) struct ResolvedAddresses {
 impl ResolvedAddresses {
     pub(crate) fn has_sets(&self) -> bool {
         !self.sets.is_empty()
+    }
+
+    pub(crate) fn set_namespaces(&mut self, pods: &[LocalPod]) {
+        self.namespaces.clear();
+        for local in pods {
+            let Some(pod) = &local.pod else { continue };
+            self.namespaces.extend(local.addresses.iter().map(|ip| (*ip, pod.namespace.clone())));
+        }
     }
 
     /// Replaces the sets, and matches the known names against the new ones.
@@ -131,8 +141,7 @@ impl ResolvedAddresses {
         let (mut affected, mut node_limit) = (None, MAX_ADDRESSES);
         loop {
             let total: usize = self.clients.values().map(BTreeMap::len).sum();
-            let (&largest, entries) = self.clients.iter().max_by_key(|(_, it)| it.len())?;
-            let count = entries.len().div_ceil(EVICTION_DIVISOR);
+            let (mut largest, entries) = self.clients.iter().max_by_key(|(_, it)| it.len())?;
             if entries.len() <= MAX_ADDRESSES_PER_CLIENT {
                 if total <= node_limit {
                     return affected;
@@ -142,9 +151,25 @@ impl ResolvedAddresses {
                     self.evict(.., total - node_limit, false, now);
                     continue;
                 }
+                largest = self.largest_client_of_largest_namespace()?;
             }
-            affected = self.evict(largest..=largest, count, true, now).or(affected);
+            let (client, count) =
+                (*largest, self.clients.get(largest)?.len().div_ceil(EVICTION_DIVISOR));
+            affected = self.evict(client..=client, count, true, now).or(affected);
         }
+    }
+
+    /// Selects the client that must make room when the node is full. A namespace gains nothing by
+    /// spreading its addresses over many pods.
+    fn largest_client_of_largest_namespace(&self) -> Option<&IpAddr> {
+        let mut totals: BTreeMap<Option<&Text>, usize> = BTreeMap::new();
+        for (client, entries) in &self.clients {
+            *totals.entry(self.namespaces.get(client)).or_default() += entries.len();
+        }
+        let rank = |client, count: usize| (totals.get(&self.namespaces.get(client)), count);
+        let largest =
+            self.clients.iter().max_by_key(|(client, entries)| rank(*client, entries.len()));
+        largest.map(|(client, _)| client)
     }
 
     /// Removes up to `count` entries of these clients: first those without an unexpired grant and then,
@@ -242,6 +267,23 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn many_small_pods_do_not_evict_the_grants_of_another_namespace() {
+        let (mut all, now) = (ResolvedAddresses::default(), Instant::now());
+        let ip = |number: u32| IpAddr::from(number.to_be_bytes());
+        all.replace_sets([set_of_pattern("a.io".into())].into(), now);
+        all.namespaces.extend((1..100).map(|client| (ip(client), "greedy".into())));
+        for client in 0..100 {
+            let servers = if client == 0 { 0..1000 } else { 0..200 };
+            let pairs = servers.map(|server| [ip(client), ip(server)]);
+            all.add(&["a.io".into()], pairs, now, now + Duration::from_secs(9));
+            all.enforce_limits(now);
+        }
+        let grants = all.valid_grants(now);
+        assert!(grants.len() <= MAX_ADDRESSES);
+        assert_eq!(grants.iter().filter(|grant| grant.client == ip(0)).count(), 1000);
+    }
 
     #[test]
     fn other_clients_other_names_and_shorter_ttls_do_not_revoke_a_grant() {

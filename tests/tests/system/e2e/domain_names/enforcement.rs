@@ -11,10 +11,11 @@ use weft_tests::apiserver::objects;
 use weft_tests::conditions::wait_condition;
 use weft_tests::dns_client::DnsClient;
 use weft_tests::services::echo::{ECHO_PORT, Transport};
+use weft_tests::services::{endpoint, slice};
 use weft_tests::stats::percentile;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
-use super::lab::{DNS_IP, HOSTS, Lab, NAMES, connect, host, policy};
+use super::lab::{DNS_IP, HOSTS, Lab, NAMES, UNPRIVILEGED_DNS_PORT, connect, host, policy};
 use crate::diagnose::{run_agent, wait_for_output};
 use crate::fast_path::first_packet::open_untracked_from;
 
@@ -191,6 +192,30 @@ fn only_trusted_servers_can_allow_an_address() -> Result {
     for (server, name) in [(cache, "a1.test"), (host(53), "a2.test")] {
         lab.connect("shop/web", lab.resolve_at(server, "shop/web", name)?)?;
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs CoreDNS: make e2e"]
+fn the_dns_service_may_have_another_target_port() -> Result {
+    let lab = Lab::start(&[])?;
+    let (node, port) = (lab.inner.cluster.node(1), UNPRIVILEGED_DNS_PORT);
+    let ports = ["TCP", "UDP"].map(|name| json!({"name": name, "protocol": name, "port": port}));
+    let endpoints = [endpoint(lab.inner.pods["kube-system/dns"].address, "n2")];
+    lab.inner.api.put(&slice("dns", "IPv4", &json!(ports), &endpoints))?;
+    // Port 53 of the DNS pod is denied, so an answer proves that the Service has changed.
+    let mut names = policy("shop", NAMES, ECHO_PORT);
+    names["spec"]["egress"][0]["protocols"] = json!(
+        ["tcp", "udp"].map(|protocol| json!({protocol: {"destinationPort": {"number": port}}}))
+    );
+    lab.inner.api.put(&names)?;
+    lab.inner.converge()?;
+    wait_for_output(node, "services dns", 0, &[&format!(":{port}")])?;
+    for (number, transport) in [(1, Transport::Udp), (2, Transport::Tcp)] {
+        lab.netns("shop/web").run(|| resolve_and_connect(transport, number))??;
+    }
+    let table = node.exec(&["nft", "list table inet weft-dns"])?;
+    ensure!(table.contains("ct original proto-dst 53 "), "nft cannot display the rule: {table}");
     Ok(())
 }
 

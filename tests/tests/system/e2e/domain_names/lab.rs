@@ -23,6 +23,8 @@ pub(super) const DNS_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 10));
 /// first does so through `hN.cdn.test`, and the second through `hN.test`.
 pub(super) const HOSTS: u32 = 10_000;
 pub(super) const NAMES: &[&str] = &["*.cdn.test", "*.App.test.", "db.shop.svc.test"];
+/// CoreDNS also listens on this port.
+pub(super) const UNPRIVILEGED_DNS_PORT: u16 = 1053;
 const DENIAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Returns the address of a server outside the cluster.
@@ -115,7 +117,10 @@ impl Lab {
         std::fs::write(path("zone"), zone)?;
         Ok(std::fs::write(
             path("Corefile"),
-            format!("test {{\n file {}\n}}\n", path("zone").display()),
+            format!(
+                "test:53 test:{UNPRIVILEGED_DNS_PORT} {{\n file {}\n}}\n",
+                path("zone").display()
+            ),
         )?)
     }
 
