@@ -160,15 +160,22 @@ impl NetworkPolicy {
         }
     }
 
-    /// Publishes policy problems as Events on the policies. All nodes see the same problems, so
-    /// only the Raft leader publishes them.
+    /// Publishes policy problems as Events on the policies. Only the Raft leader publishes those
+    /// that all nodes see.
     pub(crate) async fn publish_problems(self: Arc<Self>, events: Emitter) {
         let Some(engine) = &self.policy else {
             return std::future::pending().await;
         };
-        let problems =
-            || self.consensus.is_leader().then(|| group_by_policy(engine.report().problems));
-        publish_problems(&events, problems, object_reference).await;
+        let problems = || {
+            let mut report = self.consensus.is_leader().then(|| engine.report())?;
+            report.problems.retain(|problem| report.local_problems.binary_search(problem).is_err());
+            Some(group_by_policy(report.problems))
+        };
+        let local_problems = || Some(group_by_policy(engine.report().local_problems));
+        tokio::join!(
+            publish_problems(&events, problems, object_reference),
+            publish_problems(&events, local_problems, object_reference),
+        );
     }
 }
 

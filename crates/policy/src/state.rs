@@ -20,6 +20,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+/// Number of port ranges from which a set replaces one nftables rule per range.
+pub(crate) const PORT_SET_THRESHOLD: usize = 8;
+
 /// Name of a set: at most 24 bytes of `[a-z0-9-]`. The same selector or CIDR list has the same name
 /// on every node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

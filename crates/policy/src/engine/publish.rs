@@ -1,5 +1,6 @@
 //! Publishes the driver's report and conditions to the rest of the agent.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -87,10 +88,12 @@ impl Driver {
                 ..drop_counters.status()
             },
             problems: problems.clone(),
+            local_problems: self.inputs.world.known.limit_problems(),
             established,
             logged: drop_counters.logged,
         };
-        let conditions = self.conditions();
+        let mut conditions = self.conditions();
+        conditions.extend(problem_note(&report.problems));
         let mut published = lock(&self.shared.published);
         published.report = report;
         published.conditions = conditions;
@@ -154,4 +157,20 @@ impl Driver {
             )
         })
     }
+}
+
+/// Names the policies that have problems. This is only a note, because the node works.
+fn problem_note(problems: &[Problem]) -> Option<Condition> {
+    let policies = BTreeSet::from_iter(problems.iter().map(|problem| &problem.policy));
+    (!policies.is_empty()).then(|| {
+        Condition::new(
+            Health::Ok,
+            Reason::PolicyProblem,
+            format!(
+                "not enforced as written: {}",
+                join_first(policies.into_iter(), MAX_NAMED_ITEMS)
+            ),
+            "`agent status policy` shows what the policy's owner must change",
+        )
+    })
 }

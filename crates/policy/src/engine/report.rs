@@ -22,6 +22,9 @@ pub struct PolicyReport {
     pub status: PolicyStatus,
     /// Parts of policies that are not enforced as written.
     pub problems: Vec<Problem>,
+    /// Those of the `problems` that depend on this node's pods, so that other nodes may not see them.
+    /// They are sorted.
+    pub local_problems: Vec<Problem>,
     /// Statistics about terminated connections.
     pub established: ConntrackStats,
     /// Number of denied packets that were logged.

@@ -267,7 +267,7 @@ impl Connection<'_> {
         }
         let mut nearest: Option<(RuleMatch, _, _, _)> = None;
         for policy in &selected.network {
-            for rule in compile::network_rules(policy, direction).unwrap_or_default() {
+            for rule in selected.rules_of(policy, direction) {
                 let (peers, ports) = (rule.peers.as_deref(), rule.ports.as_deref());
                 let fit = self.match_rule(peers, ports, pod, &policy.id.namespace, direction);
                 let field = rule_path(direction, rule.index);

@@ -31,8 +31,8 @@ use super::elements::{
 use super::model::{ChainSpec, Desired, Elements, Key, Set, Shape};
 use super::{LOG_GROUP, ended_flows, one_way_flows};
 use crate::state::{
-    Action, Chain, ChainId, Direction, Peers, PolicyState, Ports, Protocol, SetId, SetKind, Slot,
-    Subject,
+    Action, Chain, ChainId, Direction, PORT_SET_THRESHOLD, Peers, PolicyState, Ports, Protocol,
+    SetId, SetKind, Slot, Subject,
 };
 use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::uapi::{NF_ACCEPT, NF_DROP, NFT_GOTO, NFT_JUMP, NFT_RETURN};
@@ -60,9 +60,6 @@ const LOG_SNAPLEN: u32 = 128;
 pub(crate) const LOG_PREFIX: &str = "weft-policy ";
 /// End of the NFLOG prefix for dropped TCP packets that belong to no known connection.
 pub(crate) const STRAY: &str = "stray";
-
-/// Number of port ranges from which a set replaces one rule per range.
-const PORT_SET_THRESHOLD: usize = 8;
 
 const DIRECTIONS: [Direction; 2] = [Direction::Egress, Direction::Ingress];
 

@@ -46,6 +46,15 @@ impl Selector {
         &self.0
     }
 
+    /// Returns the number of requirements, where one with several values counts once for each.
+    pub(crate) fn size(&self) -> usize {
+        let size = |requirement: &Requirement| match requirement {
+            Requirement::In(_, values) | Requirement::NotIn(_, values) => values.len(),
+            Requirement::Exists(_) | Requirement::DoesNotExist(_) => 1,
+        };
+        self.0.iter().map(size).sum()
+    }
+
     /// Returns true if every requirement holds for `labels`.
     pub fn matches(&self, labels: &Labels) -> bool {
         self.0.iter().all(|requirement| match requirement {

@@ -49,6 +49,8 @@ pub(crate) struct ClusterState {
     /// ClusterNetworkPolicies in evaluation order.
     pub(crate) cluster_policies: Vec<ClusterPolicy>,
     pub(crate) audited_namespaces: Vec<String>,
+    /// The names of the NetworkPolicies that exceed the [limits](super::limits), by namespace.
+    pub(super) oversized: BTreeMap<Text, BTreeSet<Text>>,
     /// See [`Change::DnsPods`].
     pub(super) dns_pods: Vec<IpAddr>,
     pub(crate) locals: BTreeMap<Text, LocalPod>,
@@ -68,6 +70,8 @@ pub(super) struct Touched {
     pub(super) addresses: BTreeSet<IpAddr>,
     /// Local addresses whose chains may have changed.
     pub(super) subjects: BTreeSet<IpAddr>,
+    /// Namespaces that have lost a local pod.
+    pub(super) namespaces: BTreeSet<Text>,
     /// True if any node changed.
     pub(super) nodes: bool,
     /// Overlay addresses that were added or removed, or whose node's other addresses changed.
@@ -318,6 +322,7 @@ impl ClusterState {
         }
         self.truncated.remove(&id);
         if let Some(old) = self.locals.remove(&id) {
+            touched.namespaces.extend(old.pod.iter().map(|pod| pod.namespace.clone()));
             for address in old.addresses {
                 self.address_mut(address).leases.retain(|other| *other != id);
                 touched.addresses.insert(address);
@@ -515,7 +520,12 @@ impl ClusterState {
         let cluster =
             self.cluster_policies.iter().filter(|policy| selects(policy, pod, namespace)).collect();
 
-        SelectedPolicies { network, cluster, is_audited: self.is_audited(&pod.key.namespace) }
+        SelectedPolicies {
+            network,
+            cluster,
+            is_audited: self.is_audited(&pod.key.namespace),
+            oversized: self.oversized.get(&pod.key.namespace),
+        }
     }
 
     fn is_audited(&self, namespace: &str) -> bool {

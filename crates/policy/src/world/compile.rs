@@ -9,7 +9,7 @@ use crate::state::{Action, Chain, Direction, Peers, Ports, Rule, SetId};
 use weft_host::collections::CollectTree;
 
 /// The policies that select a pod in one direction.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SelectedPolicies<'a> {
     /// The NetworkPolicies that isolate the pod in this direction.
     pub(crate) network: Vec<&'a NetworkPolicy>,
@@ -17,6 +17,8 @@ pub(crate) struct SelectedPolicies<'a> {
     pub(crate) cluster: Vec<&'a ClusterPolicy>,
     /// In audit mode, the baseline tier decides about connections that no NetworkPolicy allows.
     pub(crate) is_audited: bool,
+    /// The names of the NetworkPolicies that exceed the [limits](super::limits).
+    pub(crate) oversized: Option<&'a BTreeSet<Text>>,
 }
 
 impl<'a> SelectedPolicies<'a> {
@@ -25,7 +27,17 @@ impl<'a> SelectedPolicies<'a> {
     pub(crate) fn cluster_only(&self) -> SelectedPolicies<'a> {
         let mut cluster = self.cluster.clone();
         cluster.retain(|policy| policy.tier == Tier::Admin || self.network.is_empty());
-        SelectedPolicies { network: Vec::new(), cluster, is_audited: self.is_audited }
+        SelectedPolicies { network: Vec::new(), cluster, ..*self }
+    }
+
+    /// Returns the rules of one of the NetworkPolicies that are in effect.
+    pub(crate) fn rules_of(
+        &self,
+        policy: &'a NetworkPolicy,
+        direction: Direction,
+    ) -> &'a [network::Rule] {
+        let is_oversized = self.oversized.is_some_and(|names| names.contains(&policy.id.name));
+        network_rules(policy, direction).filter(|_| !is_oversized).unwrap_or_default()
     }
 }
 
@@ -80,7 +92,7 @@ pub(super) fn chain(
     } else {
         let mut merger = RuleMerger::new(direction, namespace, pod_ports);
         for policy in &selected.network {
-            for rule in network_rules(policy, direction).unwrap_or_default() {
+            for rule in selected.rules_of(policy, direction) {
                 merger.add(rule.peers.as_deref(), rule.ports.as_deref());
             }
         }

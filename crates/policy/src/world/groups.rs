@@ -1,7 +1,8 @@
 //! Set definitions, and an index that finds the sets to which a pod belongs.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use crate::objects::selector::{Requirement, Selector};
 use crate::objects::{Labels, Pod, Text};
@@ -112,8 +113,11 @@ type IndexKey = (Option<Text>, RequiredLabel);
 /// evaluating every selector.
 #[derive(Debug, Default)]
 pub(super) struct SetIndex {
-    entries: HashMap<IndexKey, Vec<(u32, Option<PodGroup>)>>,
+    entries: HashMap<IndexKey, Vec<IndexEntry>>,
 }
+
+/// A set's number and one of its groups. A group has an entry for each value of its label.
+type IndexEntry = (u32, Option<Arc<PodGroup>>);
 
 fn index_keys(group: &PodGroup) -> Vec<IndexKey> {
     let (scope, namespace_selector) = match &group.scope {
@@ -148,7 +152,7 @@ impl SetIndex {
         if def.covers_all_pods() {
             self.entries.entry((None, RequiredLabel::Unconstrained)).or_default().push((set, None));
         }
-        for group in def.groups() {
+        for group in def.groups().into_iter().map(Arc::new) {
             for index_key in index_keys(&group) {
                 self.entries.entry(index_key).or_default().push((set, Some(group.clone())));
             }
@@ -156,9 +160,9 @@ impl SetIndex {
     }
 
     pub(super) fn remove(&mut self, set: u32, def: &SetDef) {
-        let mut keys: Vec<IndexKey> = def.groups().iter().flat_map(index_keys).collect();
+        let mut keys: HashSet<IndexKey> = def.groups().iter().flat_map(index_keys).collect();
         if def.covers_all_pods() {
-            keys.push((None, RequiredLabel::Unconstrained));
+            keys.insert((None, RequiredLabel::Unconstrained));
         }
         for index_key in keys {
             if let Some(list) = self.entries.get_mut(&index_key) {

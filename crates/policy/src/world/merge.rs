@@ -1,6 +1,7 @@
 //! Merges rules with the same action, whose order is irrelevant, into the fewest equivalent rules.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use super::groups::{PodGroup, Scope, SetDef};
 use super::naming;
@@ -14,6 +15,9 @@ use crate::state::{Action, Direction, Peers, Ports, Protocol, Rule, SetId};
 /// per group. A packet then needs one lookup instead of many, at the cost of storing the elements
 /// once more.
 const UNION_SET_THRESHOLD: usize = 5;
+/// The port ranges that are open to all peers are removed from the other rules only up to this
+/// number, because each can split a range in each of those rules.
+const MAX_SUBTRACTED_PORT_SPANS: usize = 16;
 
 /// The definitions of the sets that rules refer to.
 pub(super) type SetDefs = BTreeMap<SetId, SetDef>;
@@ -37,17 +41,21 @@ struct PortSet {
 }
 
 impl PortSet {
-    fn add(&mut self, other: &Self) {
-        self.all |= other.all;
-        self.listed = self.listed.union(&other.listed);
-        self.named.extend(other.named.iter().cloned());
+    fn union(parts: &[Rc<Self>]) -> Self {
+        Self {
+            all: parts.iter().any(|part| part.all),
+            listed: PortSpans::union(parts.iter().map(|part| &part.listed)),
+            named: parts.iter().flat_map(|part| &part.named).cloned().collect(),
+        }
     }
 
     fn subtract(&mut self, other: &Self) {
         if other.all {
             *self = Self::default();
         }
-        self.listed = self.listed.minus(&other.listed);
+        if other.listed.span_count() <= MAX_SUBTRACTED_PORT_SPANS {
+            self.listed = self.listed.minus(&other.listed);
+        }
         self.named.retain(|name| !other.named.contains(name));
     }
 }
@@ -60,7 +68,8 @@ pub(super) struct RuleMerger<'a> {
     namespace: &'a Text,
     /// The named ports of the subject pod, against which ingress rules resolve port names.
     pod_ports: &'a [NamedPort],
-    rules: BTreeMap<PeerKey, PortSet>,
+    /// The ports of each rule that has the peer. Merging them one by one would take quadratic time.
+    rules: BTreeMap<PeerKey, Vec<Rc<PortSet>>>,
 }
 
 impl<'a> RuleMerger<'a> {
@@ -75,15 +84,15 @@ impl<'a> RuleMerger<'a> {
     /// Adds a rule that matches each of `peers` on each of `ports`. `None` matches all peers or
     /// ports.
     pub(super) fn add(&mut self, peers: Option<&[Peer]>, ports: Option<&[Port]>) {
-        let port_set = self.resolve_ports(ports);
+        let port_set = Rc::new(self.resolve_ports(ports));
         if !port_set.all && port_set.listed.is_empty() && port_set.named.is_empty() {
             return;
         }
         let Some(peers) = peers else {
-            self.rules.entry(PeerKey::Any).or_default().add(&port_set);
+            self.rules.entry(PeerKey::Any).or_default().push(port_set);
             return;
         };
-        let mut blocks = AddressSpans::default();
+        let mut blocks = Vec::new();
         for peer in peers {
             let peer_key = match peer {
                 Peer::Pods(namespaces, pods) => PeerKey::Group(PodGroup {
@@ -96,15 +105,15 @@ impl<'a> RuleMerger<'a> {
                 Peer::Nodes(selector) => PeerKey::Nodes(selector.clone()),
                 Peer::Domain(pattern) => PeerKey::Domain(pattern.clone()),
                 Peer::IpBlock(net, except) => {
-                    let block = AddressSpans::of([net]).minus(&AddressSpans::of(except));
-                    blocks = blocks.union(&block);
+                    blocks.push(AddressSpans::of([net]).minus(&AddressSpans::of(except)));
                     continue;
                 }
             };
-            self.rules.entry(peer_key).or_default().add(&port_set);
+            self.rules.entry(peer_key).or_default().push(port_set.clone());
         }
+        let blocks = AddressSpans::union(&blocks);
         if !blocks.is_empty() {
-            self.rules.entry(PeerKey::Ranges(blocks)).or_default().add(&port_set);
+            self.rules.entry(PeerKey::Ranges(blocks)).or_default().push(port_set);
         }
     }
 
@@ -135,7 +144,8 @@ impl<'a> RuleMerger<'a> {
     /// Returns the merged rules, and adds the sets that they refer to to `sets`. The result is
     /// empty if nothing can match.
     pub(super) fn finish(self, action: Action, sets: &mut SetDefs) -> Vec<Rule> {
-        let mut rules = self.rules;
+        let merged = self.rules.into_iter().map(|(peer, parts)| (peer, PortSet::union(&parts)));
+        let mut rules = BTreeMap::from_iter(merged);
         if let Some(any) = rules.get(&PeerKey::Any).cloned() {
             for (peer_key, port_set) in &mut rules {
                 if *peer_key != PeerKey::Any {
@@ -181,7 +191,7 @@ impl<'a> RuleMerger<'a> {
 fn merge_peers(peer_keys: Vec<PeerKey>, direction: Direction, sets: &mut SetDefs) -> Vec<Peers> {
     let mut out = Vec::new();
     let mut groups = Vec::new();
-    let mut spans = AddressSpans::default();
+    let mut blocks = Vec::new();
     for peer_key in peer_keys {
         match peer_key {
             PeerKey::Any => out.push(Peers::Any),
@@ -192,9 +202,10 @@ fn merge_peers(peer_keys: Vec<PeerKey>, direction: Direction, sets: &mut SetDefs
             PeerKey::Domain(pattern) => {
                 out.push(Peers::Set(define_set(SetDef::Domain(pattern), sets)));
             }
-            PeerKey::Ranges(more) => spans = spans.union(&more),
+            PeerKey::Ranges(more) => blocks.push(more),
         }
     }
+    let spans = AddressSpans::union(&blocks);
     if !spans.is_empty() {
         let ranges = spans.ranges();
         out.push(Peers::Set(define_set(SetDef::Ranges(ranges.clone()), sets)));

@@ -10,6 +10,7 @@ pub(super) mod compile;
 pub(crate) mod domains;
 mod families;
 mod groups;
+mod limits;
 mod members;
 mod merge;
 mod naming;
@@ -144,6 +145,7 @@ impl World {
         for change in changes {
             self.known.apply(change, &mut touched);
         }
+        self.known.enforce_limits(&mut touched);
         self.compiled.update(&mut self.known, self.settings.unknown, &touched)
     }
 
@@ -215,7 +217,7 @@ impl World {
 
     /// Returns the parts of policies that are not enforced as written, sorted by policy.
     pub fn problems(&self) -> Vec<Problem> {
-        let mut problems = Vec::new();
+        let mut problems = self.known.limit_problems();
         for policy in
             self.known.namespaces.values().flat_map(|namespace| namespace.policies.values())
         {

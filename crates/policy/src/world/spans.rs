@@ -27,8 +27,8 @@ impl Spans {
         self.0.is_empty()
     }
 
-    pub(super) fn union(&self, other: &Self) -> Self {
-        Self::of(self.0.iter().chain(&other.0).copied().collect())
+    pub(super) fn union<'a>(all: impl IntoIterator<Item = &'a Self>) -> Self {
+        Self::of(all.into_iter().flat_map(|spans| &spans.0).copied().collect())
     }
 
     pub(super) fn minus(&self, other: &Self) -> Self {
@@ -81,8 +81,12 @@ impl PortSpans {
         self.0.is_empty()
     }
 
-    pub(super) fn union(&self, other: &Self) -> Self {
-        Self(self.0.union(&other.0))
+    pub(super) fn span_count(&self) -> usize {
+        self.0.0.len()
+    }
+
+    pub(super) fn union<'a>(all: impl IntoIterator<Item = &'a Self>) -> Self {
+        Self(Spans::union(all.into_iter().map(|ports| &ports.0)))
     }
 
     pub(super) fn minus(&self, other: &Self) -> Self {
@@ -133,8 +137,11 @@ impl AddressSpans {
         self.v4.is_empty() && self.v6.is_empty()
     }
 
-    pub(super) fn union(&self, other: &Self) -> Self {
-        Self { v4: self.v4.union(&other.v4), v6: self.v6.union(&other.v6) }
+    pub(super) fn union(all: &[Self]) -> Self {
+        Self {
+            v4: Spans::union(all.iter().map(|spans| &spans.v4)),
+            v6: Spans::union(all.iter().map(|spans| &spans.v6)),
+        }
     }
 
     pub(super) fn minus(&self, other: &Self) -> Self {
@@ -172,7 +179,7 @@ mod tests {
             both.sort_unstable();
             both.dedup();
             prop_assert_eq!(numbers(&a.minus(&b)), less);
-            prop_assert_eq!(numbers(&a.union(&b)), both);
+            prop_assert_eq!(numbers(&Spans::union([&a, &b])), both);
             let result = a.minus(&b);
             prop_assert!(result.0.windows(2).all(|w| w[0].1 + 1 < w[1].0));
         }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use weft_lab::netns::Netns;
 use weft_proto::api::{Health, Reason};
 use weft_tests::apiserver::{ApiServer, Verb, objects};
-use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_no_condition};
+use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy, wait_no_condition};
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::{Result, WAIT_TIMEOUT, binaries, wait_until};
 
@@ -244,6 +244,29 @@ fn removing_an_api_version_lifts_no_policy() -> Result {
     close(&lab, "z")?;
     oracle::check(&mut lab, "with the newer version again")?;
     Ok(())
+}
+
+#[test]
+fn an_oversized_policy_gets_an_event_and_leaves_the_node_healthy() -> Result {
+    let mut lab = PolicyLab::start(|builder| builder.nodes(1))?;
+    lab.api.put(&objects::namespace("tenant", &[]))?;
+    lab.add("tenant", "web", 1, &[])?;
+    let rule = |port: u16| {
+        let peer = json!({ "podSelector": { "matchLabels": { "port": port.to_string() } } });
+        json!({ "from": [peer], "ports": [{ "port": port }] })
+    };
+    let spec = json!({ "podSelector": {}, "ingress": Vec::from_iter((1..=2500).map(rule)) });
+    lab.api.put(&objects::network_policy("tenant", "huge", spec))?;
+    let note = wait_condition(lab.cluster.node(1), &Reason::PolicyProblem)?;
+    assert!(note.health == Health::Ok && note.message.contains("tenant/huge"), "{note:?}");
+    lab.add("tenant", "later", 1, &[])?;
+    wait_until("an Event on the policy", CONDITION_TIMEOUT, || {
+        let events = lab.api.events()?;
+        Ok(events
+            .iter()
+            .any(|event| event.reason == "PolicyProblem" && event.regarding.1 == "huge"))
+    })?;
+    wait_healthy([lab.cluster.node(1)])
 }
 
 /// AdminNetworkPolicy is the well-known older kind. `kubectl` lists such objects, but weft does not

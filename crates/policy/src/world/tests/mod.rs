@@ -1,4 +1,5 @@
 mod explained;
+mod limits;
 mod own_node;
 
 use std::collections::BTreeSet;
