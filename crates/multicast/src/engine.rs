@@ -20,7 +20,7 @@ use weft_proto::wire::multicast::MulticastUpdate;
 
 use crate::kernel::Tables;
 use crate::membership::QUERY_INTERVAL;
-use crate::plan::{LocalPod, Memberships, Peer, Planner};
+use crate::plan::{LocalPod, MAX_GROUPS_PER_NAMESPACE, Memberships, Peer, Planner};
 use crate::shared::Shared;
 use crate::snooper::Snooper;
 use crate::traffic::TrafficMeter;
@@ -200,12 +200,18 @@ impl<'a> Engine<'a> {
             (self.are_rules_stale, self.may_have_missed_reports) = (true, true);
         }
         let flows = self.meter.sample_flows(self.tables.read_sent_bytes(), Instant::now());
-        let limit_of = |pod: &LocalPod| {
-            self.memberships.get(&pod.veth)?.exceeded_limit().map(|it| (pod.clone(), it.clone()))
-        };
         let mut outputs = lock(&self.shared.outputs);
-        (outputs.flows, outputs.limited_pods) =
-            (flows, self.pods.iter().filter_map(limit_of).collect());
+        let limit_of = |pod: &LocalPod| {
+            let of_namespace = || {
+                outputs.plan.as_ref()?.limited_veths.contains(&pod.veth).then(|| {
+                    format!("is in a namespace with more than {MAX_GROUPS_PER_NAMESPACE} multicast groups")
+                })
+            };
+            let own = self.memberships.get(&pod.veth)?.exceeded_limit().cloned();
+            Some((pod.clone(), own.or_else(of_namespace)?))
+        };
+        outputs.limited_pods = self.pods.iter().filter_map(limit_of).collect();
+        outputs.flows = flows;
     }
 
     /// Writes the file if it is outdated. A full `RUN_DIR` has its own condition.

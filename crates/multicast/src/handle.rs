@@ -182,14 +182,15 @@ impl Multicast {
             format!("{}/{} {why}", pod.namespace, pod.name).trim_start_matches('/').to_owned()
         });
         let limit = (!outputs.limited_pods.is_empty())
-            .then(|| limit_condition(join_first(pods, MAX_NAMED_ITEMS)));
+            .then(|| limit_condition(Health::Ok, join_first(pods, MAX_NAMED_ITEMS)));
         failure.into_iter().chain(limit).collect()
     }
 }
 
-fn limit_condition(message: String) -> Condition {
+/// `health` is that of the object on which the condition appears: the pod suffers, but not the node.
+fn limit_condition(health: Health, message: String) -> Condition {
     Condition::new(
-        Health::Degraded,
+        health,
         Reason::MulticastLimit,
         message,
         "the pod misses some groups; see `agent explain MulticastLimit`",
@@ -214,9 +215,9 @@ async fn run(shared: Arc<Shared>, wakeup: UnixStream, events: Option<Emitter>) {
             .clone()
             .into_iter()
             .filter(|(pod, _)| !pod.namespace.is_empty());
-        Some(BTreeMap::from_iter(
-            pods.map(|(pod, why)| (pod, vec![limit_condition(format!("this pod {why}"))])),
-        ))
+        Some(BTreeMap::from_iter(pods.map(|(pod, why)| {
+            (pod, vec![limit_condition(Health::Degraded, format!("this pod {why}"))])
+        })))
     };
     let publish_events = async {
         match &events {

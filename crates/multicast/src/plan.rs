@@ -10,6 +10,10 @@ use weft_proto::wire::multicast::MulticastAnnouncement;
 
 use crate::membership::PodGroups;
 
+/// Limit for the groups of one namespace in the whole cluster. Each group has a chain on many nodes,
+/// and all namespaces wait for the same updates.
+pub(crate) const MAX_GROUPS_PER_NAMESPACE: usize = 4096;
+
 /// A pod of this node that may use multicast.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LocalPod {
@@ -63,6 +67,26 @@ pub(crate) struct Plan {
     pub member_nodes: BTreeMap<GroupKey, BTreeMap<NodeId, IpAddr>>,
     /// For each node that uses this one as a relay: its blocks, and where its datagrams go.
     pub relayed: Vec<(Vec<IpNet>, ForwardingTable)>,
+    /// The veths of the local pods that miss groups because their namespace has too many.
+    pub limited_veths: BTreeSet<String>,
+}
+
+/// The groups that are within the limit, by namespace.
+type AdmittedGroups<'a> = BTreeMap<&'a str, BTreeSet<IpAddr>>;
+
+/// Adds groups to those of a namespace. Beyond the limit, the lowest addresses stay, so that all
+/// nodes select the same ones.
+fn admit_groups(admitted: &mut BTreeSet<IpAddr>, groups: impl Iterator<Item = IpAddr>) {
+    for group in groups {
+        admitted.insert(group);
+        if admitted.len() > MAX_GROUPS_PER_NAMESPACE {
+            admitted.pop_last();
+        }
+    }
+}
+
+fn is_admitted(admitted: &AdmittedGroups<'_>, namespace: &str, group: &IpAddr) -> bool {
+    admitted.get(namespace).is_some_and(|groups| groups.contains(group))
 }
 
 pub(crate) struct Planner<'a> {
@@ -77,15 +101,19 @@ pub(crate) struct Planner<'a> {
 
 impl Planner<'_> {
     pub(crate) fn plan(&self) -> Plan {
-        let mut plan = Plan::default();
-        self.peers.iter().for_each(|(node, peer)| self.add_peer(*node, peer, &mut plan));
+        let (mut plan, admitted) = (Plan::default(), self.admitted_groups());
+        self.peers.iter().for_each(|(node, peer)| self.add_peer(*node, peer, &admitted, &mut plan));
         let mut local_domains = BTreeSet::new();
         for pod in self.pods {
             let Some(domain) = self.domains.index_of(&pod.namespace) else { continue };
             local_domains.insert(domain);
             plan.senders.extend(pod.addresses.iter().map(|it| (*it, domain)));
             for (group, address) in self.groups_of(pod) {
-                plan.forwarding.entry((group, domain)).or_default().always.insert(address);
+                if is_admitted(&admitted, &pod.namespace, &group) {
+                    plan.forwarding.entry((group, domain)).or_default().always.insert(address);
+                } else {
+                    plan.limited_veths.insert(pod.veth.clone());
+                }
             }
         }
         for (key, nodes) in
@@ -107,13 +135,35 @@ impl Planner<'_> {
         plan
     }
 
-    fn add_peer(&self, node: NodeId, peer: &Peer<'_>, plan: &mut Plan) {
+    fn admitted_groups(&self) -> AdmittedGroups<'_> {
+        let mut admitted = AdmittedGroups::new();
+        for pod in self.pods {
+            let groups = self.groups_of(pod).map(|(group, _)| group);
+            admit_groups(admitted.entry(&pod.namespace).or_default(), groups);
+        }
+        for peer in self.peers.values().filter(|peer| !peer.has_failed) {
+            for (name, namespace) in &peer.announcement.namespaces {
+                let groups = namespace.groups.iter().copied().filter(IpAddr::is_multicast);
+                admit_groups(admitted.entry(name).or_default(), groups);
+            }
+        }
+        admitted
+    }
+
+    fn add_peer(
+        &self,
+        node: NodeId,
+        peer: &Peer<'_>,
+        admitted: &AdmittedGroups<'_>,
+        plan: &mut Plan,
+    ) {
         for (name, namespace) in &peer.announcement.namespaces {
             let Some(domain) = self.domains.index_of(name) else { continue };
             plan.senders
                 .extend(namespace.pods.iter().filter(|it| peer.owns(it)).map(|it| (*it, domain)));
-            for &group in namespace.groups.iter().filter(|it| it.is_multicast() && !peer.has_failed)
-            {
+            let is_wanted =
+                |group: &&IpAddr| !peer.has_failed && is_admitted(admitted, name, group);
+            for &group in namespace.groups.iter().filter(is_wanted) {
                 if let Some(address) =
                     in_family_of(group, &peer.announcement.overlay).filter(|it| peer.owns(it))
                 {
@@ -155,7 +205,7 @@ impl Planner<'_> {
         for pod in self.pods {
             let namespace = announcement.namespaces.entry(pod.namespace.clone()).or_default();
             namespace.pods.extend(&pod.addresses);
-            namespace.groups.extend(self.groups_of(pod).map(|(group, _)| group));
+            admit_groups(&mut namespace.groups, self.groups_of(pod).map(|(group, _)| group));
         }
         announcement
     }
@@ -163,4 +213,53 @@ impl Planner<'_> {
 
 fn in_family_of(group: IpAddr, addresses: &[IpAddr]) -> Option<IpAddr> {
     addresses.iter().copied().find(|it| it.is_ipv6() == group.is_ipv6())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::packets::{GroupRecord, RecordKind};
+
+    /// Returns pods with 256 groups each. Their group addresses rise with their `numbers`.
+    fn pods_with_groups(
+        numbers: impl Iterator<Item = (u8, &'static str)>,
+    ) -> (Vec<LocalPod>, Memberships) {
+        let (mut pods, mut memberships) = (Vec::new(), Memberships::new());
+        for (number, namespace) in numbers {
+            let veth = format!("veth{number}");
+            for last in 0..=u8::MAX {
+                memberships.entry(veth.clone()).or_default().apply_record(GroupRecord {
+                    group: [239, 1, number, last].into(),
+                    kind: RecordKind::Exclude,
+                    sources: Vec::new(),
+                });
+            }
+            let (namespace, addresses) = (namespace.to_owned(), vec![[10, 0, 0, number].into()]);
+            pods.push(LocalPod { name: veth.clone(), veth, namespace, uid: None, addresses });
+        }
+        (pods, memberships)
+    }
+
+    #[test]
+    fn the_groups_of_a_namespace_are_limited_across_nodes_and_affect_no_other() {
+        let remote = pods_with_groups((0..15).map(|number| (number, "greedy")));
+        let local = pods_with_groups([(20, "greedy"), (21, "greedy"), (22, "modest")].into_iter());
+        let detours = BTreeMap::new();
+        let mut planner = Planner {
+            me: NodeId([1; 16]),
+            domains: &MulticastDomains::All,
+            pods: &remote.0,
+            memberships: &remote.1,
+            peers: BTreeMap::new(),
+            detours: &detours,
+        };
+        let announcement = planner.announcement(vec![[10, 0, 0, 254].into()]);
+        let blocks = vec!["10.0.0.0/24".parse().unwrap()];
+        let peer = Peer { announcement: &announcement, blocks, has_failed: false };
+        planner.peers.insert(NodeId([2; 16]), peer);
+        (planner.pods, planner.memberships) = (&local.0, &local.1);
+        let plan = planner.plan();
+        assert_eq!(plan.forwarding.len(), MAX_GROUPS_PER_NAMESPACE + 256);
+        assert_eq!(Vec::from_iter(plan.limited_veths), ["veth21"]);
+    }
 }

@@ -5,7 +5,7 @@ use std::slice::from_ref;
 use anyhow::ensure;
 use serde_json::json;
 use weft_lab::netns::Netns;
-use weft_proto::api::Reason;
+use weft_proto::api::{Health, Reason};
 use weft_tests::apiserver::objects;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition};
 use weft_tests::policy_lab::PolicyLab;
@@ -128,11 +128,8 @@ fn a_pod_with_too_many_groups_is_reported_and_affects_no_other() -> Result {
         GroupSocket::open(&pods[0], &group(number))?.wait_reaches(from_ref(member))?;
     }
     let all = join(&pods, &group(256))?;
-    ensure!(
-        wait_condition(lab.cluster.node(1), &Reason::MulticastLimit)?
-            .message
-            .starts_with("a/greedy ")
-    );
+    let note = wait_condition(lab.cluster.node(1), &Reason::MulticastLimit)?;
+    ensure!(note.health == Health::Ok && note.message.starts_with("a/greedy "), "{note:?}");
     all[0].wait_reaches(&all[2..])?;
     all[0].deliver(&all[2..], 5, 100)?;
     all[1].ensure_silent()?;
