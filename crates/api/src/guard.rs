@@ -1,6 +1,6 @@
 //! Middleware that runs before every route. It blocks requests from foreign web pages (`Host` and
-//! `Origin` checks), requires the token for changes, enforces the request timeout and records
-//! metrics.
+//! `Origin` checks), requires the token except for a list of read-only routes, enforces the request
+//! timeout and records metrics.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,6 +17,31 @@ use crate::response::{error_for_path, method_not_allowed};
 use crate::state::Api;
 use crate::stats::{ApiStats, method_label, route_label};
 use crate::token::Token;
+
+/// The paths that any local process may read. None of them reveals the pods of other nodes. A
+/// trailing slash stands for all paths below it.
+const PUBLIC_PATHS: &[&str] = &[
+    "/healthz",
+    "/readyz",
+    "/metrics",
+    "/report",
+    "/status",
+    "/status/",
+    "/ip",
+    "/ip/",
+    "/ipinfo/",
+    "/ring",
+    "/v1/attachments",
+    "/v1/attachments/",
+    "/v1/ready",
+    "/v1/status",
+    "/v1/cluster",
+    "/v1/config",
+    "/v1/policy",
+    "/ui",
+    "/v1/network",
+    "/v1/explain",
+];
 
 /// The reason for rejecting a request: metric label, HTTP status and error message.
 pub(crate) struct Rejection(&'static str, StatusCode, pub(crate) &'static str);
@@ -82,16 +107,16 @@ fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
     let path = request.uri().path();
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
     let is_exempt = local.callers == ApiCallers::Any && (path == "/ip" || path.starts_with("/ip/"));
-    let lists_pods = ["/v1/takeover", "/v1/services"].contains(&path);
-    if is_read && !lists_pods || is_exempt || has_token(&local.token, request) {
+    if is_read && is_readable_without_token(path) || is_exempt || has_token(&local.token, request) {
         return Ok(());
     }
     if is_read {
         return Err(Rejection(
             "token",
             StatusCode::FORBIDDEN,
-            "this request lists the pods of all nodes and needs the local token: send the \
-             contents of the file `token` in the agent's RUN_DIR in the x-weft-token header",
+            "this request needs the local token: send the contents of the file \
+             `token` in the agent's RUN_DIR in the x-weft-token header, or open the web UI with \
+             `agent ui`, as root",
         ));
     }
     Err(Rejection(
@@ -100,6 +125,14 @@ fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
         "this request modifies state and needs the local token: send the contents of the file \
          `token` in the agent's RUN_DIR in the x-weft-token header",
     ))
+}
+
+fn is_readable_without_token(path: &str) -> bool {
+    let covers =
+        |public: &&str| path == *public || public.ends_with('/') && path.starts_with(public);
+    // Weave Net's clients detect missing features by a 404.
+    let is_unknown = route_label(path) == "other" && !path.starts_with("/v1/");
+    PUBLIC_PATHS.iter().any(covers) || is_unknown
 }
 
 /// Accepts only an IP address or `localhost` as the host. This prevents DNS rebinding, where an
@@ -145,7 +178,7 @@ fn is_port(text: &str) -> bool {
     })
 }
 
-pub(crate) fn has_token(token: &Token, request: &Request) -> bool {
+fn has_token(token: &Token, request: &Request) -> bool {
     let headers = request.headers();
     let own = headers.get(TOKEN_HEADER).map(HeaderValue::as_bytes);
     let bearer = headers

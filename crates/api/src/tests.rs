@@ -61,6 +61,21 @@ async fn changes_need_the_token() {
 }
 
 #[tokio::test]
+async fn reads_need_the_token_unless_they_are_listed_as_public() {
+    let server = Server::start(ApiCallers::Token).await;
+    let explain = "/v1/policy/explain?from=a/b&to=10.0.0.1&port=80";
+    for path in [explain, "/v1/flows", "/v1/services", "/v1/takeover", "/v1/policy/new", "/v1/new"]
+    {
+        assert_eq!(server.send("GET", path, "", "").await.code, 403, "{path}");
+    }
+    assert_eq!(server.fake.calls(), Vec::<String>::new());
+    for path in ["/status/ipam", "/ip", "/ipinfo/defaultsubnet", "/v1/status", "/v1/policy"] {
+        assert_eq!(server.send("GET", path, "", "").await.code, 200, "{path}");
+    }
+    assert_eq!(server.send("GET", "/domain", "", "").await.code, 404);
+}
+
+#[tokio::test]
 async fn any_caller_may_use_ip_routes_if_so_configured() {
     let server = Server::start(ApiCallers::Any).await;
     assert_eq!(server.send("POST", "/ip/a", "", "").await.code, 200);

@@ -48,7 +48,7 @@ fn find_denial<'a>(client: &Client, node: &'a Node, to: SocketAddr) -> Option<De
     let from = node.overlay.iter().find(|ip| ip.is_ipv4() == to.is_ipv4())?.to_string();
     let (address, port) = (to.ip().to_string(), to.port());
     let query = format!("from={}&to={}&port={port}", url_encode(&from), url_encode(&address));
-    let answer: Value = client.get_json(&format!("/v1/policy/explain?{query}")).ok()?;
+    let answer: Value = client.get_json_with_token(&format!("/v1/policy/explain?{query}")).ok()?;
     (answer["ingress"]["allowed"] == false).then(|| Denial {
         node: &node.name,
         is_certain: answer["unknown"] != true,

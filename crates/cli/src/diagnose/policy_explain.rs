@@ -90,7 +90,7 @@ fn format_end(end: &Endpoint, other: &Endpoint) -> Result<String> {
 fn query(client: &Client, from: &str, to: &str, port: &str) -> Result<Value, ClientError> {
     let (port, protocol) = port.split_once('/').unwrap_or((port, ""));
     let [from, to, port, protocol] = [from, to, port, protocol].map(url_encode);
-    client.get_json(&format!(
+    client.get_json_with_token(&format!(
         "/v1/policy/explain?from={from}&to={to}&port={port}&protocol={protocol}"
     ))
 }
