@@ -206,8 +206,8 @@ async fn serve(mut config: Config) -> Result<StopReason> {
     let mesh = Mesh::start(mesh_config(&config, &boot, identity.clone(), session, &underlay, mtu))?;
     let encryption = wireguard::Encryption::start(&config, &mesh, identity, session)?;
 
-    if boot.claim.is_some_and(|claim| !claim.is_fresh()) {
-        // The startup was slow, so another node may have taken over the bootstrap.
+    if let Err(why) = boot.renew_claim(&config, me).await {
+        tracing::warn!("restarting, because the claim to bootstrap the cluster has expired: {why}");
         mesh.shutdown().await;
         return Ok(StopReason::Restart);
     }

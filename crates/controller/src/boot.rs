@@ -31,6 +31,8 @@ use crate::context::{BootstrapClaim, KubeContext, local_addresses};
 
 /// Interval between checks for an address overlap that blocks startup.
 const OVERLAP_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Number of attempts to renew a claim before the agent restarts.
+const MAX_CLAIM_RENEWALS: u32 = 3;
 
 /// What the agent must know before it starts the mesh: cluster keys, bootstrap role, first peers
 /// and underlay addresses.
@@ -50,6 +52,30 @@ pub struct BootParams {
 }
 
 impl BootParams {
+    /// Renews this node's claim to bootstrap the cluster if the startup has outlasted it. Returns why
+    /// the node must not bootstrap, if it has lost the claim or cannot tell.
+    pub async fn renew_claim(&self, config: &Config, id: NodeId) -> Result<(), String> {
+        let (Some(claim), Some(context)) = (self.claim, &self.kubernetes) else { return Ok(()) };
+        let me = BootstrapCandidate { name: config.node_name.clone(), id, cluster: None };
+        let mut tracker = RecordTracker { claimed_at: Some(claim.0), ..RecordTracker::default() };
+        let describe = |error: KubeError| error.to_string();
+        for renewals in 0.. {
+            if tracker.claimed_at.is_some_and(|at| BootstrapClaim(at).is_fresh()) {
+                break;
+            }
+            if renewals == MAX_CLAIM_RENEWALS {
+                return Err("the API server is too slow to renew it".to_owned());
+            }
+            let (seen, step) = tracker.decide(&context.kube, &me).await.map_err(describe)?;
+            let own = seen.filter(|seen| seen.record.bootstrapper_id == Some(id));
+            let (Some(own), BootstrapStep::Replace(record)) = (own, step) else {
+                return Err("the ConfigMap `weft` no longer has it".to_owned());
+            };
+            tracker.write(&context.kube, Some(&own), &record).await.map_err(describe)?;
+        }
+        Ok(())
+    }
+
     /// Builds the startup parameters from the configuration alone, for use without Kubernetes.
     pub fn from_config(config: &Config) -> Self {
         Self {

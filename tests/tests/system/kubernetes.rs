@@ -3,6 +3,7 @@
 //! `e2e/`.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -412,6 +413,29 @@ fn the_claim_of_a_dead_bootstrap_node_is_taken_over() -> Result {
     ensure!(
         data_entry(cluster.api()?, "configmaps", "founder")?.is_some_and(|name| name != "ghost")
     );
+    Ok(())
+}
+
+#[test]
+fn a_slow_bootstrap_node_renews_its_claim_instead_of_restarting() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).kubernetes().stopped().start()?;
+    // The agent reads this file after it has written its claim. A FIFO makes it wait there.
+    let session = cluster.node(1).spec().state_dir().join("session");
+    std::fs::create_dir_all(cluster.node(1).spec().state_dir())?;
+    nix::unistd::mkfifo(&session, nix::sys::stat::Mode::S_IRWXU)?;
+    cluster.node_mut(1).start()?;
+    let mut writer = None;
+    wait_until("the agent to open the FIFO", CONDITION_TIMEOUT, || {
+        let mut options = std::fs::File::options();
+        writer = Some(options.write(true).custom_flags(nix::libc::O_NONBLOCK).open(&session)?);
+        Ok(true)
+    })?;
+    std::thread::sleep(weft_kube::bootstrap::MAX_CLAIM_AGE);
+    drop(writer);
+    cluster.node_mut(1).wait_ready(CONDITION_TIMEOUT)?;
+    let log = cluster.node(1).log();
+    ensure!(log.matches("starting: node=").count() == 1, "{log}");
+    ensure!(log.matches("has claimed the right").count() >= 2, "{log}");
     Ok(())
 }
 
