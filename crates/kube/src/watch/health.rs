@@ -108,7 +108,7 @@ impl Stall {
 }
 
 impl WatchHealth {
-    /// Records that the server has accepted a watch, or has sent a page of a list.
+    /// Records that the server has accepted a watch or a request for a page.
     pub(super) fn record_response(&mut self, now: Instant) {
         self.responded_at = Some(now);
     }

@@ -227,7 +227,6 @@ impl Watcher {
         let list: ObjectList<Decoded<T>> = serde_json::from_str(&String::from_utf8_lossy(&body))
             .map_err(|error| Failure::Unavailable(format!("the list is malformed: {error}")))?;
         drop(body);
-        lock(&self.health).record_response(Instant::now());
         let version = list.metadata.resource_version.unwrap_or_default();
         if is_first {
             lock(&self.health).clear_objects();
@@ -254,7 +253,7 @@ impl Watcher {
         page: Option<String>,
         any: bool,
     ) -> Result<Option<Vec<u8>>, Failure> {
-        let Self { api, collection, cursor, .. } = self;
+        let Self { api, collection, cursor, health } = self;
         let mut params = ListParams { continue_token: page, ..ListParams::default() };
         params.field_selector.clone_from(&collection.fields);
         params.label_selector.clone_from(&collection.labels);
@@ -278,6 +277,7 @@ impl Watcher {
             return Err(timeout_failure("a list"));
         };
         let stream = std::pin::pin!(response.map_err(|e| classify_error(&e))?);
+        lock(health).record_response(Instant::now());
         let (mut body, limit) = (Vec::new(), cursor.max_page_bytes());
         let mut limited = stream.take(limit);
         let Ok(read) = timeout_at(deadline, limited.read_to_end(&mut body)).await else {

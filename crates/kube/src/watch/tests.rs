@@ -165,6 +165,13 @@ async fn a_watch_that_always_breaks_off_is_reported_until_it_works() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_list_that_always_breaks_off_is_reported() {
+    let mut watch = RunningWatch::<false>::start(|_| "{\"items\": [".to_owned());
+    assert_eq!(watch.run_for(60).await, "");
+    assert!(watch.conditions()[0].message.contains("the list is malformed"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_that_never_completes_is_reported() {
     let expired = Failure::Expired("the continue token has expired".to_owned());
     let outage = Failure::Unavailable("connection refused".to_owned());
