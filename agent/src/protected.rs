@@ -1,6 +1,5 @@
 //! Finds the addresses that no Service may take, for the service proxy and the load balancer.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,20 +29,30 @@ pub(crate) struct ProtectedTracker {
     config: Arc<Config>,
     kube: Option<Kube>,
     consensus: ConsensusHandle,
+    addresses: Arc<OverlayAddresses>,
+    own_addresses: Vec<IpAddr>,
     sender: watch::Sender<Arc<Protected>>,
 }
 
 impl ProtectedTracker {
-    /// Reads the addresses once. Only [`Self::run`] adds those of the other nodes.
+    /// Reads the addresses once.
     pub(crate) fn new(
         config: Arc<Config>,
         kube: Option<Kube>,
         consensus: ConsensusHandle,
+        addresses: Arc<OverlayAddresses>,
         underlay: &[IpAddr],
     ) -> Self {
-        let tracker = Self { config, kube, consensus, sender: watch::Sender::default() };
+        let tracker = Self {
+            config,
+            kube,
+            consensus,
+            addresses,
+            own_addresses: underlay.to_vec(),
+            sender: watch::Sender::default(),
+        };
         if tracker.kube.is_some() {
-            let protected = tracker.without_kernel_state(underlay.iter().copied().collect());
+            let protected = tracker.without_kernel_state();
             tracker.sender.send_replace(Arc::new(with_kernel_state(protected, &tracker.config)));
         }
         tracker
@@ -54,13 +63,9 @@ impl ProtectedTracker {
     }
 
     /// Refreshes the addresses for as long as a feature uses them. Never returns.
-    pub(crate) async fn run(self, addresses: Arc<OverlayAddresses>) {
-        let own = self.sender.borrow().nodes.clone();
+    pub(crate) async fn run(self) {
         while !self.sender.is_closed() {
-            let members = Vec::from_iter(self.consensus.ledger().members().map(|(node, _)| node));
-            let underlay = members.into_iter().flat_map(|node| addresses.underlay_of(node));
-            let protected =
-                self.without_kernel_state(underlay.chain(own.iter().copied()).collect());
+            let protected = self.without_kernel_state();
             let config = self.config.clone();
             if let Ok(protected) =
                 machine::blocking(move || with_kernel_state(protected, &config)).await
@@ -74,12 +79,14 @@ impl ProtectedTracker {
     }
 
     /// Returns the current addresses, with the previous results of the kernel queries.
-    fn without_kernel_state(&self, nodes: BTreeSet<IpAddr>) -> Protected {
+    fn without_kernel_state(&self) -> Protected {
+        let ledger = self.consensus.ledger();
+        let underlay = ledger.members().flat_map(|(node, _)| self.addresses.underlay_of(node));
         Protected {
             api_addresses: self.kube.iter().flat_map(Kube::configured_addresses).collect(),
             api_endpoints: self.kube.iter().flat_map(Kube::fallback_endpoints).collect(),
-            nodes,
-            pod_cidrs: [self.consensus.ledger().ranges(), &self.config.ranges].concat(),
+            nodes: underlay.chain(self.own_addresses.iter().copied()).collect(),
+            pod_cidrs: [ledger.ranges(), &self.config.ranges].concat(),
             agent_ports: Protected::agent_ports(&self.config),
             ..Protected::clone(&self.sender.borrow())
         }

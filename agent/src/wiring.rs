@@ -116,18 +116,6 @@ pub(crate) async fn wire(
 
     let kube_and_events =
         kubernetes.as_ref().map(|context| (context.kube.clone(), context.events.clone()));
-    let protected =
-        ProtectedTracker::new(config.clone(), kube.clone(), consensus.clone(), &underlay);
-    let inputs = ServiceProxyInputs {
-        config: config.clone(),
-        kubernetes: kube_and_events.clone(),
-        consensus: consensus.clone(),
-        underlay: underlay.clone(),
-        fast_path: dataplane.flows(),
-        protected: protected.subscribe(),
-    };
-    let services = ServiceProxy::start(inputs, &mut tasks)?;
-
     let inputs = PodsInputs {
         config: config.clone(),
         started,
@@ -184,6 +172,23 @@ pub(crate) async fn wire(
     };
     let overlay = Overlay::new(inputs, &mut tasks);
 
+    let protected = ProtectedTracker::new(
+        config.clone(),
+        kube.clone(),
+        consensus.clone(),
+        overlay.addresses.clone(),
+        &underlay,
+    );
+    let inputs = ServiceProxyInputs {
+        config: config.clone(),
+        kubernetes: kube_and_events.clone(),
+        consensus: consensus.clone(),
+        underlay: underlay.clone(),
+        fast_path: dataplane.flows(),
+        protected: protected.subscribe(),
+    };
+    let services = ServiceProxy::start(inputs, &mut tasks)?;
+
     let inputs = BalancerInputs {
         config: config.clone(),
         kubernetes: kube_and_events,
@@ -199,7 +204,7 @@ pub(crate) async fn wire(
         }),
     };
     let balancer = Balancer::start(inputs, &mut tasks)?;
-    tasks.add(protected.run(overlay.addresses.clone()));
+    tasks.add(protected.run());
 
     let readiness = ReadinessSources {
         config: config.clone(),

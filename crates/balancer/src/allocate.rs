@@ -12,7 +12,7 @@ use crate::cluster::Liveness;
 use crate::objects::{Service, oldest_first};
 use crate::plan::Context;
 use crate::resources::Pool;
-use crate::sharing::{Applicant, Users};
+use crate::sharing::{Applicant, Holders};
 
 /// Maximum number of addresses that are assigned to Services.
 const MAX_ADDRESSES: usize = 4096;
@@ -48,14 +48,15 @@ pub(crate) fn allocate(
     let mut allocator = Allocator {
         context,
         node_addresses: context.cluster.node_addresses(),
-        users: BTreeMap::new(),
+        holders: BTreeMap::new(),
         cursors: BTreeMap::new(),
     };
     // Every Service holds its current addresses before any new one is assigned. If two holders
     // conflict, one of them has been edited, and the one that changed last loses.
-    let mut holders = Vec::from_iter(&applicants);
-    holders.sort_by_cached_key(|service| service.metadata.resource_version.parse::<u64>().ok());
-    for service in holders {
+    let mut by_last_change = Vec::from_iter(&applicants);
+    by_last_change
+        .sort_by_cached_key(|service| service.metadata.resource_version.parse::<u64>().ok());
+    for service in by_last_change {
         allocator.hold(service, &service.addresses());
     }
     for service in &applicants {
@@ -78,23 +79,23 @@ pub(crate) fn allocate(
 struct Allocator<'a> {
     context: Context<'a>,
     node_addresses: BTreeSet<IpAddr>,
-    users: BTreeMap<IpAddr, Users<'a>>,
+    holders: BTreeMap<IpAddr, Holders<'a>>,
     /// For each range, by its first address: the number of leading addresses that are not free.
     cursors: BTreeMap<IpAddr, u128>,
 }
 
 impl<'a> Allocator<'a> {
-    /// Records the Service as a user of those addresses that no other Service excludes it from.
+    /// Records the Service as a holder of those addresses that no other Service excludes it from.
     fn hold(&mut self, service: &'a Applicant<'a>, addresses: &[IpAddr]) {
         for &address in addresses {
             if self.check_sharing(service, address).is_ok() {
-                self.users.entry(address).or_default().add(service);
+                self.holders.entry(address).or_default().add(service);
             }
         }
     }
 
     fn holds(&self, service: &Applicant<'a>, address: IpAddr) -> bool {
-        self.users.get(&address).is_some_and(|users| users.contains(service))
+        self.holders.get(&address).is_some_and(|holders| holders.contains(service))
     }
 
     fn assign(&mut self, service: &Applicant<'a>, unconfirmed: Option<&Vec<IpAddr>>) -> Assignment {
@@ -176,7 +177,7 @@ impl<'a> Allocator<'a> {
         if self.is_reserved(address) {
             return Err(format!("{address} belongs to a node or an EgressIP"));
         }
-        if self.users.len() >= MAX_ADDRESSES {
+        if self.holders.len() >= MAX_ADDRESSES {
             return Err(format!("the limit of {MAX_ADDRESSES} addresses is reached"));
         }
         self.check_sharing(service, address)
@@ -197,19 +198,19 @@ impl<'a> Allocator<'a> {
     }
 
     fn check_sharing(&self, service: &Applicant<'a>, address: IpAddr) -> Result<(), String> {
-        let Some(users) = self.users.get(&address) else { return Ok(()) };
-        let result = users.check(service, !self.node_addresses.contains(&address));
+        let Some(holders) = self.holders.get(&address) else { return Ok(()) };
+        let result = holders.check(service, !self.node_addresses.contains(&address));
         result.map_err(|(other, why)| format!("Service {other} has {address}, and {why}"))
     }
 
     /// Checks that the Service would not intercept the traffic of the infrastructure at `address`.
     fn check_protection(&self, service: &Applicant<'a>, address: IpAddr) -> Result<(), String> {
-        if let Some(user) = self.context.infrastructure_user(address) {
-            return Err(format!("{address} belongs to {user}"));
+        if let Some(owner) = self.context.infrastructure_owner(address) {
+            return Err(format!("{address} belongs to {owner}"));
         }
         let is_node = self.node_addresses.contains(&address);
-        if let Some((port, user)) = service.reserved_port.filter(|_| is_node) {
-            return Err(format!("port {port} on the nodes' addresses belongs to {user}"));
+        if let Some((port, owner)) = service.reserved_port.filter(|_| is_node) {
+            return Err(format!("port {port} on the nodes' addresses belongs to {owner}"));
         }
         let is_system = service.metadata.namespace == SYSTEM_NAMESPACE;
         let is_allowed = |api: &SocketAddr| {
@@ -219,8 +220,10 @@ impl<'a> Allocator<'a> {
                 return !has_port || is_system && !is_endpoint;
             }
             // The administrator may put a Service in front of the API server, and that must stay.
-            let is_served =
-                self.users.get(&address).is_some_and(|users| users.ports.contains_tcp(api.port()));
+            let is_served = self
+                .holders
+                .get(&address)
+                .is_some_and(|holders| holders.ports.contains_tcp(api.port()));
             let pool = self.context.settings.pool_of(address);
             is_served
                 || has_port
@@ -253,7 +256,7 @@ impl<'a> Allocator<'a> {
         });
         pools.sort_by_key(|(_, it)| (it.priority.unwrap_or(u32::MAX), !it.is_restricted()));
         let shared = service.sharing_key().and_then(|_| {
-            let mut used = self.users.keys().copied().filter(|it| Family::of(*it) == family);
+            let mut used = self.holders.keys().copied().filter(|it| Family::of(*it) == family);
             used.find(|it| {
                 pools.iter().any(|(_, pool)| pool.contains(*it))
                     && self.check_address(service, *it).is_ok()
@@ -287,9 +290,9 @@ impl<'a> Allocator<'a> {
                         // The subnet-router anycast address.
                         IpAddr::V6(it) => it.to_bits() as u64 == 0,
                     };
-                let is_infrastructure = self.context.infrastructure_user(address).is_some()
+                let is_infrastructure = self.context.infrastructure_owner(address).is_some()
                     || self.api_servers_at(address).next().is_some();
-                let is_used = self.users.contains_key(&address) || self.is_reserved(address);
+                let is_used = self.holders.contains_key(&address) || self.is_reserved(address);
                 if !is_avoided && !is_infrastructure && !is_used {
                     return Some(address);
                 }

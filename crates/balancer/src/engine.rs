@@ -330,13 +330,12 @@ impl Engine {
             let (subject, assignment) =
                 (Subject::new("Service", &service.metadata), assignments.get(key));
             let update = service_update(service, assignment);
-            let reason = Reason::LoadBalancerPending;
-            if let Some(why) = assignment.and_then(|assignment| assignment.error.as_deref()) {
-                self.allocation_problems.push(subject.author_problem(reason, why));
-            } else if update.is_some() {
-                let why = "the consensus leader has not updated its status";
-                self.allocation_problems.push(subject.problem(reason, why));
-            }
+            // The author can make every write fail. Other causes have conditions of their own.
+            let waiting =
+                update.as_ref().map(|_| "the consensus leader has not updated its status");
+            let error = assignment.and_then(|assignment| assignment.error.as_deref()).or(waiting);
+            self.allocation_problems
+                .extend(error.map(|why| subject.author_problem(Reason::LoadBalancerPending, why)));
             self.service_writes.extend(
                 update
                     .filter(|_| cluster.is_leader)

@@ -41,7 +41,7 @@ pub(crate) struct Applicant<'a> {
     pub key: &'a String,
     service: &'a Service,
     pub ports: PortSet<'a>,
-    /// One of its ports that is reserved on the nodes, with the user of that port.
+    /// One of its ports that is reserved on the nodes, with the owner of that port.
     pub reserved_port: Option<(u16, &'static str)>,
 }
 
@@ -51,8 +51,8 @@ impl<'a> Applicant<'a> {
         for port in &service.spec.ports {
             let Some(number) = port.number() else { continue };
             ports.insert(port.protocol(), number);
-            let user = protected.port_user(port.protocol(), number);
-            reserved_port = reserved_port.or(user.map(|user| (number, user)));
+            let owner = protected.port_owner(port.protocol(), number);
+            reserved_port = reserved_port.or(owner.map(|owner| (number, owner)));
         }
         Self { key, service, ports, reserved_port }
     }
@@ -72,17 +72,17 @@ impl Deref for Applicant<'_> {
 
 /// The Services that have one address.
 #[derive(Default)]
-pub(crate) struct Users<'a> {
+pub(crate) struct Holders<'a> {
     all: Vec<&'a Applicant<'a>>,
     keys: BTreeSet<&'a str>,
     pub ports: PortSet<'a>,
-    /// A user with `externalTrafficPolicy: Local`.
+    /// A holder with `externalTrafficPolicy: Local`.
     local: Option<&'a Applicant<'a>>,
-    /// A user whose selector differs from that of the first.
+    /// A holder whose selector differs from that of the first.
     other_selector: Option<&'a Applicant<'a>>,
 }
 
-impl<'a> Users<'a> {
+impl<'a> Holders<'a> {
     pub(crate) fn contains(&self, service: &Applicant<'_>) -> bool {
         self.keys.contains(service.key.as_str())
     }
@@ -102,7 +102,7 @@ impl<'a> Users<'a> {
         }
     }
 
-    /// Returns a user that excludes `service`, and why. On the address of a node, as opposed to a
+    /// Returns a holder that excludes `service`, and why. On the address of a node, as opposed to a
     /// virtual IP, only the ports matter.
     pub(crate) fn check(
         &self,

@@ -11,7 +11,7 @@ use weft_config::Config;
 pub const SYSTEM_NAMESPACE: &str = "kube-system";
 const API_SERVER: &str = "the API server";
 
-/// The ports of other software on the nodes, each with its protocol and its user.
+/// The ports of other software on the nodes, each with its protocol and its owner.
 const INFRASTRUCTURE_PORTS: [(&str, u16, &str); 8] = [
     ("TCP", 179, "BGP"),
     ("TCP", 2379, "etcd"),
@@ -55,34 +55,34 @@ impl Protected {
         udp.into_iter().map(|port| ("UDP", port)).chain(tcp).collect()
     }
 
-    /// Returns the user of a port that is reserved on the addresses of nodes.
-    pub fn port_user(&self, protocol: &str, port: u16) -> Option<&'static str> {
+    /// Returns the owner of a port that is reserved on the addresses of nodes.
+    pub fn port_owner(&self, protocol: &str, port: u16) -> Option<&'static str> {
         let found =
             INFRASTRUCTURE_PORTS.iter().find(|known| (known.0, known.1) == (protocol, port));
         let is_agent_port = self.agent_ports.contains(&(protocol, port));
-        found.map(|(.., user)| *user).or(is_agent_port.then_some("weft"))
+        found.map(|(.., owner)| *owner).or(is_agent_port.then_some("weft"))
     }
 
-    /// Returns the user of a destination that no Service may intercept.
-    pub fn user_of(&self, protocol: &str, to: SocketAddr) -> Option<&'static str> {
+    /// Returns the owner of a destination that no Service may intercept.
+    pub fn owner_of(&self, protocol: &str, to: SocketAddr) -> Option<&'static str> {
         if protocol == "TCP" && self.api_endpoints.contains(&to) {
             Some(API_SERVER)
         } else if self.nodes.contains(&to.ip()) || self.api_vips.contains(&to.ip()) {
-            self.port_user(protocol, to.port())
+            self.port_owner(protocol, to.port())
         } else {
             self.gateways.contains(&to.ip()).then_some("the node's gateway")
         }
     }
 
-    /// Like [`Self::user_of`], for `spec.externalIPs`. No allocator has approved those addresses,
+    /// Like [`Self::owner_of`], for `spec.externalIPs`. No allocator has approved those addresses,
     /// so more destinations are off limits.
-    pub fn user_of_external_ip(&self, protocol: &str, to: SocketAddr) -> Option<&'static str> {
+    pub fn owner_of_external_ip(&self, protocol: &str, to: SocketAddr) -> Option<&'static str> {
         if self.pod_cidrs.iter().any(|cidr| cidr.contains(&to.ip())) {
             return Some("the pod network");
         }
         let on_this_node =
-            || self.local.contains(&to.ip()).then(|| self.port_user(protocol, to.port()));
-        self.user_of(protocol, to).or_else(|| on_this_node().flatten())
+            || self.local.contains(&to.ip()).then(|| self.port_owner(protocol, to.port()));
+        self.owner_of(protocol, to).or_else(|| on_this_node().flatten())
     }
 
     /// Returns true if this is the API server's configured address.

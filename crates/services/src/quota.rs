@@ -6,7 +6,7 @@ use weft_proto::Family;
 
 use crate::model::{CompiledService, TrafficPolicy};
 
-/// Maximum number of pools of one namespace per IP family: half of what the table can hold.
+/// Maximum number of pools, the endpoint lists of Service ports, of one namespace per IP family: half of what the table can hold.
 const MAX_NAMESPACE_POOLS: usize = 50_000;
 /// Maximum number of frontends, endpoints and source ranges of one namespace.
 const MAX_NAMESPACE_ELEMENTS: usize = 500_000;

@@ -40,7 +40,7 @@ pub(crate) fn collect_virtual_ips<'a>(
 ) -> VirtualIps<'a> {
     let (mut all, node_addresses) = (VirtualIps::new(), context.cluster.node_addresses());
     let unused = |address| {
-        if context.infrastructure_user(address).is_some() {
+        if context.infrastructure_owner(address).is_some() {
             return None;
         }
         let (pool_name, pool) =

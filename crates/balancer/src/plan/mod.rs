@@ -28,8 +28,8 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Returns the user of an address that weft must neither assign nor announce.
-    pub(crate) fn infrastructure_user(&self, address: IpAddr) -> Option<&'static str> {
+    /// Returns the owner of an address that weft must neither assign nor announce.
+    pub(crate) fn infrastructure_owner(&self, address: IpAddr) -> Option<&'static str> {
         let protected = &self.cluster.protected;
         if self.lan.api_vips.contains(&address) || protected.api_vips.contains(&address) {
             return Some("`agent api-vip`");

@@ -14,7 +14,7 @@ use weft_proto::Family;
 use weft_proto::api::services::FrontendKind;
 
 use self::pools::{MAX_POOLS, PoolKey, Pools};
-use self::protection::{Refusals, is_bypassed_by_node, refusals};
+use self::protection::{Restrictions, as_node_port};
 use crate::compile::MAX_SERVICE_PROBLEMS;
 use crate::model::{CompiledService, Frontend, NodeSettings, ServicePort, TrafficPolicy};
 use crate::nft::sets::{DROP_TARGET, Delta, Key, PoolId, REJECT_TARGET, Scope, Value};
@@ -33,6 +33,8 @@ pub(crate) struct Table {
     faulty: BTreeSet<String>,
     /// The Services that lack a pool because of [`MAX_POOLS`], each with the family of that pool.
     starved: BTreeMap<String, Family>,
+    /// The NodePorts that frontends on the nodes' addresses would hide, with the names of their Services.
+    shadowed_node_ports: BTreeSet<(Frontend, String)>,
     /// The health check ports with the names of their Services.
     health_checks: BTreeSet<(u16, String)>,
 }
@@ -42,7 +44,7 @@ struct Entry {
     service: Arc<CompiledService>,
     /// Sorted by key. Pools without endpoints do not exist.
     pools: Vec<(PoolKey, PoolId)>,
-    refusals: Refusals,
+    restrictions: Restrictions,
 }
 
 /// A Service's request for a frontend.
@@ -61,10 +63,16 @@ impl Claim {
 
     /// Orders the claims for a frontend that the Service `holder` has had so far. An external IP,
     /// which any user can set, never displaces an address that was allocated. Otherwise the holder
-    /// stays, so that editing an older Service cannot take the frontend.
-    fn precedence(&self, holder: Option<&str>) -> (FrontendKind, bool, &str, &str) {
+    /// stays, so that editing an older Service cannot take the frontend. Any user can also get a
+    /// node's address as a load balancer IP, so that counts as an external IP.
+    fn precedence(
+        &self,
+        holder: Option<&str>,
+        is_on_node: bool,
+    ) -> (FrontendKind, bool, &str, &str) {
         let CompiledService { name, created, .. } = &*self.service;
-        (self.kind, holder != Some(name), created, name)
+        let kind = if is_on_node { FrontendKind::ExternalIp } else { self.kind };
+        (kind, holder != Some(name), created, name)
     }
 }
 
@@ -85,7 +93,9 @@ impl Table {
         }
         for (frontend, holder) in holders {
             if let Some(claims) = self.claims.get_mut(frontend) {
-                sort_claims(claims, Some(holder));
+                let is_on_node = self.protected.nodes.contains(&frontend.ip);
+                sort_claims(claims, None, is_on_node);
+                claims.sort_by_key(|claim| claim.service.name != *holder);
             }
         }
     }
@@ -99,16 +109,14 @@ impl Table {
 
     /// Replaces the protected addresses. Returns the Services that must be updated for that.
     pub(crate) fn set_protected(&mut self, protected: Arc<Protected>) -> Vec<Arc<CompiledService>> {
-        let is_outdated = |entry: &&Entry| refusals(&protected, &entry.service) != entry.refusals;
-        let outdated = self.services.values().filter(is_outdated);
-        let outdated = outdated.map(|entry| entry.service.clone()).collect();
         self.protected = protected;
-        outdated
+        let is_outdated = |entry: &&Entry| self.restrictions(&entry.service) != entry.restrictions;
+        self.services.values().filter(is_outdated).map(|entry| entry.service.clone()).collect()
     }
 
     /// Returns the frontends that Services ask for, but that are protected.
     pub(crate) fn refused_frontends(&self) -> impl Iterator<Item = Frontend> + '_ {
-        self.faulty.iter().flat_map(|name| self.services[name].refusals.keys()).copied()
+        self.faulty.iter().flat_map(|name| self.services[name].restrictions.refused.keys()).copied()
     }
 
     /// Returns true if a Service lacks a pool because the table is full.
@@ -135,6 +143,27 @@ impl Table {
         new: Option<Arc<CompiledService>>,
         delta: &mut Delta,
     ) {
+        let [before, after] =
+            [self.get(name), new.as_ref()].map(|service| node_ports(service.map(Arc::as_ref)));
+        self.update_one(name, new, delta);
+        let mut affected = BTreeSet::new();
+        for &node_port in before.symmetric_difference(&after) {
+            let from_first = self.shadowed_node_ports.range((node_port, String::new())..);
+            let shadowing = from_first.take_while(|(shadowed, _)| *shadowed == node_port);
+            affected.extend(shadowing.map(|(_, name)| name.clone()));
+        }
+        for name in affected {
+            self.update_one(&name, self.get(&name).cloned(), delta);
+        }
+    }
+
+    fn restrictions(&self, service: &CompiledService) -> Restrictions {
+        Restrictions::of(service, &self.protected, |node_port| {
+            self.owner(node_port).map(|claim| claim.service.namespace())
+        })
+    }
+
+    fn update_one(&mut self, name: &str, new: Option<Arc<CompiledService>>, delta: &mut Delta) {
         let old = self.get(name).cloned();
         let ports = || old.iter().chain(&new).flat_map(|service| &service.ports);
         let frontends: BTreeSet<Frontend> =
@@ -142,10 +171,16 @@ impl Table {
         let cluster_ips: BTreeSet<IpAddr> = ports().map(|port| port.cluster_ip.ip).collect();
         self.visit_frontends(&frontends, &cluster_ips, &mut |key, value| delta.remove(key, value));
 
-        let old_pools = self.services.remove(name).map(|entry| entry.pools).unwrap_or_default();
+        let old_entry = self.services.remove(name).map(|entry| (entry.pools, entry.restrictions));
+        let (old_pools, old_restrictions) = old_entry.unwrap_or_default();
         let (pools, full_family) = self.update_pools(old_pools, new.as_deref(), delta);
-        let refusals = new.as_deref().map(|new| refusals(&self.protected, new)).unwrap_or_default();
-        self.update_claims(name, new.as_ref(), &frontends, &refusals);
+        let restrictions = new.as_deref().map(|new| self.restrictions(new)).unwrap_or_default();
+        self.update_claims(name, new.as_ref(), &frontends, &restrictions);
+        let shadowed = |frontend: &Frontend| (as_node_port(*frontend), name.to_owned());
+        for key in old_restrictions.on_nodes.iter().map(shadowed) {
+            self.shadowed_node_ports.remove(&key);
+        }
+        self.shadowed_node_ports.extend(restrictions.on_nodes.iter().map(shadowed));
         self.faulty.remove(name);
         self.starved.remove(name);
         self.starved.extend(full_family.map(|family| (name.to_owned(), family)));
@@ -153,11 +188,14 @@ impl Table {
             self.health_checks.remove(&(port, name.to_owned()));
         }
         if let Some(service) = new {
-            if full_family.is_some() || !refusals.is_empty() || !service.problems.is_empty() {
+            if full_family.is_some()
+                || !restrictions.refused.is_empty()
+                || !service.problems.is_empty()
+            {
                 self.faulty.insert(name.to_owned());
             }
             self.health_checks.extend(service.health_check_port.map(|it| (it, name.to_owned())));
-            self.services.insert(name.to_owned(), Entry { service, pools, refusals });
+            self.services.insert(name.to_owned(), Entry { service, pools, restrictions });
         }
         self.visit_frontends(&frontends, &cluster_ips, &mut |key, value| delta.add(key, value));
     }
@@ -199,17 +237,20 @@ impl Table {
         name: &str,
         new: Option<&Arc<CompiledService>>,
         affected: &BTreeSet<Frontend>,
-        refusals: &Refusals,
+        restrictions: &Restrictions,
     ) {
         let mut new_claims = BTreeMap::<Frontend, Vec<Claim>>::new();
         if let Some(service) = new {
             for (port_index, port) in service.ports.iter().enumerate() {
                 for (kind, frontend) in
-                    port.frontends().filter(|(_, to)| !refusals.contains_key(to))
+                    port.frontends().filter(|(_, to)| !restrictions.refused.contains_key(to))
                 {
-                    let is_bypassed_by_node = is_bypassed_by_node(&self.protected, kind, frontend);
-                    let claim =
-                        Claim { service: service.clone(), kind, port_index, is_bypassed_by_node };
+                    let claim = Claim {
+                        service: service.clone(),
+                        kind,
+                        port_index,
+                        is_bypassed_by_node: restrictions.bypassed_by_node.contains(&frontend),
+                    };
                     new_claims.entry(frontend).or_insert_with(|| Vec::with_capacity(1)).push(claim);
                 }
             }
@@ -219,7 +260,12 @@ impl Table {
             let holder = old.first().map(|claim| claim.service.clone());
             let mut claims = new_claims.remove(frontend).unwrap_or_default();
             claims.extend(old.into_iter().filter(|claim| claim.service.name != name));
-            sort_claims(&mut claims, holder.as_ref().map(|service| service.name.as_str()));
+            let is_on_node = self.protected.nodes.contains(&frontend.ip);
+            sort_claims(
+                &mut claims,
+                holder.as_ref().map(|service| service.name.as_str()),
+                is_on_node,
+            );
             self.contested.remove(frontend);
             if claims.len() > 1 {
                 self.contested.insert(*frontend);
@@ -329,17 +375,17 @@ impl Table {
     /// Returns each Service that is not served as specified, once per reason. Only the first few
     /// frontends that a Service does not get are listed.
     pub(crate) fn problems(&self) -> Vec<(&CompiledService, String)> {
-        let belongs_to = |frontend: &Frontend, user: &str| {
-            format!("{}/{} belongs to {user}", frontend.address(), frontend.protocol_name())
+        let belongs_to = |frontend: &Frontend, owner: &str| {
+            format!("{}/{} belongs to {owner}", frontend.address(), frontend.protocol_name())
         };
         let mut all = Vec::new();
         for name in &self.faulty {
-            let Entry { service, refusals, .. } = &self.services[name];
+            let Entry { service, restrictions, .. } = &self.services[name];
             let is_starved = self.starved.contains_key(name);
             let limit =
                 is_starved.then(|| format!("the limit of {MAX_POOLS} Service ports is reached"));
-            let refused = refusals.iter().take(MAX_SERVICE_PROBLEMS);
-            let refused = refused.map(|(frontend, user)| belongs_to(frontend, user));
+            let refused = restrictions.refused.iter().take(MAX_SERVICE_PROBLEMS);
+            let refused = refused.map(|(frontend, owner)| belongs_to(frontend, owner));
             let reasons = service.problems.iter().cloned().chain(limit).chain(refused);
             all.extend(reasons.map(|why| (&**service, why)));
         }
@@ -359,11 +405,23 @@ impl Table {
     }
 }
 
+fn node_ports(service: Option<&CompiledService>) -> BTreeSet<Frontend> {
+    let external =
+        service.iter().flat_map(|service| &service.ports).flat_map(|port| &port.external);
+    let node_ports = external.filter(|(kind, _)| *kind == FrontendKind::NodePort);
+    node_ports.map(|(_, frontend)| *frontend).collect()
+}
+
 /// Puts the winner first. The order of the others does not depend on who has held the frontend.
-fn sort_claims(claims: &mut [Claim], holder: Option<&str>) {
-    claims.sort_by(|a, b| a.precedence(holder).cmp(&b.precedence(holder)));
+fn sort_claims(claims: &mut [Claim], holder: Option<&str>, is_on_node: bool) {
+    let sort = |claims: &mut [Claim], holder| {
+        claims.sort_by(|a, b| {
+            a.precedence(holder, is_on_node).cmp(&b.precedence(holder, is_on_node))
+        });
+    };
+    sort(claims, holder);
     if let [_, others @ ..] = claims {
-        others.sort_by(|a, b| a.precedence(None).cmp(&b.precedence(None)));
+        sort(others, None);
     }
 }
 

@@ -1,27 +1,67 @@
-//! Decides which frontends of a Service would intercept the traffic of the infrastructure.
+//! Decides which frontends of a Service would intercept traffic that belongs to something else.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use weft_kube::protected::{Protected, SYSTEM_NAMESPACE};
+use weft_proto::Family;
 use weft_proto::api::services::FrontendKind;
 
 use crate::model::{CompiledService, Frontend, ServicePort};
 
-/// The frontends that a Service does not get, each with its rightful user.
-pub(super) type Refusals = BTreeMap<Frontend, &'static str>;
-
-pub(super) fn refusals(protected: &Protected, service: &CompiledService) -> Refusals {
-    let mut all = Refusals::new();
-    for port in &service.ports {
-        for &(kind, frontend) in &port.external {
-            let user = rightful_user(protected, service, port, kind, frontend);
-            all.extend(user.map(|user| (frontend, user)));
-        }
-    }
-    all
+/// The frontends of one Service that are not served in the ordinary way.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Restrictions {
+    /// Those that the Service does not get, each with its rightful owner.
+    pub refused: BTreeMap<Frontend, &'static str>,
+    /// Those that do not apply to the node's own connections. weft cannot know every address of the
+    /// infrastructure, such as that of an external etcd, but it knows the ports.
+    pub bypassed_by_node: BTreeSet<Frontend>,
+    /// Those on an address of a node, which no allocator reserves for one Service.
+    pub on_nodes: BTreeSet<Frontend>,
 }
 
-fn rightful_user(
+impl Restrictions {
+    /// `node_port_namespace` returns the namespace of the Service that has a NodePort.
+    pub(super) fn of<'a>(
+        service: &CompiledService,
+        protected: &Protected,
+        node_port_namespace: impl Fn(Frontend) -> Option<&'a str>,
+    ) -> Self {
+        let mut all = Self::default();
+        for port in &service.ports {
+            for &(kind, frontend) in &port.external {
+                let (protocol, to) = (frontend.protocol_name(), frontend.address());
+                let is_external_ip = kind == FrontendKind::ExternalIp;
+                let mut owner = rightful_owner(protected, service, port, kind, frontend);
+                if protected.nodes.contains(&to.ip())
+                    || is_external_ip && protected.local.contains(&to.ip())
+                {
+                    all.on_nodes.insert(frontend);
+                    let namespace = node_port_namespace(as_node_port(frontend));
+                    if namespace.is_some_and(|other| other != service.namespace()) {
+                        owner = owner.or(Some("a NodePort of another namespace"));
+                    }
+                }
+                all.refused.extend(owner.map(|owner| (frontend, owner)));
+                if is_external_ip
+                    && protected.port_owner(protocol, to.port()).is_some()
+                    && !protected.is_api_address(protocol, to)
+                {
+                    all.bypassed_by_node.insert(frontend);
+                }
+            }
+        }
+        all
+    }
+}
+
+/// Returns the NodePort that a frontend on a node's address would hide.
+pub(super) fn as_node_port(frontend: Frontend) -> Frontend {
+    Frontend { ip: Family::of(frontend.ip).unspecified(), ..frontend }
+}
+
+fn rightful_owner(
     protected: &Protected,
     service: &CompiledService,
     port: &ServicePort,
@@ -38,13 +78,13 @@ fn rightful_user(
     match kind {
         FrontendKind::ClusterIp => None,
         // The range of NodePorts can be configured to include the ports of the infrastructure.
-        FrontendKind::NodePort => protected.port_user(protocol, frontend.port),
-        FrontendKind::ExternalIp => protected.user_of_external_ip(protocol, to).or(api_server),
+        FrontendKind::NodePort => protected.port_owner(protocol, frontend.port),
+        FrontendKind::ExternalIp => protected.owner_of_external_ip(protocol, to).or(api_server),
         FrontendKind::LoadBalancer => {
             // The load balancer grants the API server's virtual IP only with the administrator's
             // consent. The endpoints can then be a reverse proxy.
             let is_granted = !protected.nodes.contains(&to.ip()) && !port.cluster.is_empty();
-            protected.user_of(protocol, to).or(api_server.filter(|_| !is_granted))
+            protected.owner_of(protocol, to).or(api_server.filter(|_| !is_granted))
         }
     }
 }
@@ -54,19 +94,12 @@ fn leads_to_api_server(
     service: &CompiledService,
     port: &ServicePort,
 ) -> bool {
-    service.namespace() == SYSTEM_NAMESPACE && !port.cluster.is_empty()
-        || port.cluster.iter().any(|endpoint| protected.api_endpoints.contains(endpoint))
-}
-
-/// Returns true if the node's own connections must bypass a frontend. weft cannot know every
-/// address of the infrastructure, such as that of an external etcd, but it knows the ports.
-pub(super) fn is_bypassed_by_node(
-    protected: &Protected,
-    kind: FrontendKind,
-    frontend: Frontend,
-) -> bool {
-    let (protocol, to) = (frontend.protocol_name(), frontend.address());
-    kind == FrontendKind::ExternalIp
-        && protected.port_user(protocol, frontend.port).is_some()
-        && !protected.is_api_address(protocol, to)
+    if service.namespace() == SYSTEM_NAMESPACE {
+        return !port.cluster.is_empty();
+    }
+    let is_api_server = |endpoint: &SocketAddr| protected.api_endpoints.contains(endpoint);
+    // An API server that is down is no longer among the known endpoints.
+    let may_be_api_server =
+        |endpoint| is_api_server(endpoint) || protected.nodes.contains(&endpoint.ip());
+    port.cluster.iter().any(is_api_server) && port.cluster.iter().all(may_be_api_server)
 }

@@ -121,6 +121,37 @@ fn an_older_service_cannot_take_an_external_ip_even_across_a_restart() {
     assert_eq!(restored.owner(to).unwrap().service.name, "shop/web");
 }
 
+#[test]
+fn a_frontend_on_a_node_takes_neither_a_node_port_nor_an_external_ip() {
+    let (to, mut table) = (tcp("172.16.0.2:30080"), Table::new(Arc::new(protected())));
+    let with_node_port = compiled(&json!({"ports": [{"port": 80, "nodePort": 30_080}]}), &[]);
+    for (name, service, expected) in [
+        ("blog/x", Some(asking_for("blog/x", to, true)), Some("blog/x")),
+        ("apps/x", Some(asking_for("apps/x", to, false)), Some("blog/x")),
+        ("shop/web", Some(Arc::new(with_node_port)), None),
+        ("blog/x", None, None),
+        ("shop/web", None, Some("apps/x")),
+    ] {
+        table.update(name, service, &mut Delta::default());
+        assert_eq!(table.owner(to).map(|claim| claim.service.name.as_str()), expected, "{name}");
+    }
+}
+
+#[test]
+fn only_the_api_servers_endpoints_make_a_service_its_front() {
+    let to = tcp("172.16.0.200:443");
+    for (endpoints, expected) in
+        [(&["172.16.0.2:8443"][..], true), (&["10.32.0.1:80", "172.16.0.2:8443"], false)]
+    {
+        let mut service = CompiledService::clone(&asking_for("apps/x", to, true));
+        service.ports[0].cluster =
+            endpoints.iter().map(|endpoint| endpoint.parse().unwrap()).collect();
+        let mut table = Table::new(Arc::new(protected()));
+        table.update("apps/x", Some(Arc::new(service)), &mut Delta::default());
+        assert_eq!(table.owner(to).is_some(), expected);
+    }
+}
+
 /// Adds a Service with one endpoint and this many ports. A higher `number` is a newer Service.
 fn put_large_service(store: &mut Store, namespace: &str, number: u8, ports: u16) {
     let name = format!("s{}", 99 - number);
