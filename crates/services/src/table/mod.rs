@@ -95,7 +95,9 @@ impl Table {
             if let Some(claims) = self.claims.get_mut(frontend) {
                 let is_on_node = self.protected.nodes.contains(&frontend.ip);
                 sort_claims(claims, None, is_on_node);
-                claims.sort_by_key(|claim| claim.service.name != *holder);
+                if let Some(at) = claims.iter().position(|claim| claim.service.name == *holder) {
+                    claims[..=at].rotate_right(1);
+                }
             }
         }
     }
