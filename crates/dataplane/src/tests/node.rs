@@ -111,13 +111,13 @@ fn first_host_port_is_active_once_the_change_is_applied() {
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     apply_intent(&handle, &intent());
     let chains = || ns.sh("nft list ruleset");
-    assert!(!chains().contains("dnat"), "{}", chains());
+    assert!(!chains().contains("dnat ip"), "{}", chains());
     let (key, mut p) = pod("c1", "10.32.0.2");
     p.port_mappings.push(web_port());
     handle.change_pods(vec![(key, Some(p))]);
     block_on(handle.wait_applied()).unwrap();
     let shown = chains();
-    assert!(shown.contains("dnat") && shown.contains("8080"), "{shown}");
+    assert!(shown.contains("dnat ip") && shown.contains("8080"), "{shown}");
 }
 
 #[test]
