@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use weft_kube::protected::Protected;
 use weft_netlink::conntrack::Tuple;
+use weft_netlink::uapi::IPPROTO_TCP;
 use weft_proto::Family;
 use weft_proto::api::services::FrontendKind;
 
@@ -161,7 +162,10 @@ impl Table {
 
     fn restrictions(&self, service: &CompiledService) -> Restrictions {
         Restrictions::of(service, &self.protected, |node_port| {
-            self.owner(node_port).map(|claim| claim.service.namespace())
+            let checked = self.service_by_health_check_port(node_port.port);
+            let checked = checked.filter(|_| node_port.protocol == IPPROTO_TCP);
+            let owner = self.owner(node_port).map(|claim| &claim.service);
+            owner.or(checked).map(|service| service.namespace())
         })
     }
 
@@ -407,11 +411,16 @@ impl Table {
     }
 }
 
+/// Returns a Service's NodePorts, including its health check port.
 fn node_ports(service: Option<&CompiledService>) -> BTreeSet<Frontend> {
     let external =
         service.iter().flat_map(|service| &service.ports).flat_map(|port| &port.external);
     let node_ports = external.filter(|(kind, _)| *kind == FrontendKind::NodePort);
-    node_ports.map(|(_, frontend)| *frontend).collect()
+    let health_check = service.and_then(|service| service.health_check_port);
+    let health_checks = health_check.into_iter().flat_map(|port| {
+        Family::ALL.map(|family| Frontend { ip: family.unspecified(), protocol: IPPROTO_TCP, port })
+    });
+    node_ports.map(|(_, frontend)| *frontend).chain(health_checks).collect()
 }
 
 /// Puts the winner first. The order of the others does not depend on who has held the frontend.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use weft_kube::protected::{Protected, SYSTEM_NAMESPACE};
+use weft_kube::service_nat::DNS_PORT;
 use weft_proto::Family;
 use weft_proto::api::services::FrontendKind;
 
@@ -15,14 +16,15 @@ pub(super) struct Restrictions {
     /// Those that the Service does not get, each with its rightful owner.
     pub refused: BTreeMap<Frontend, &'static str>,
     /// Those that do not apply to the node's own connections. weft cannot know every address of the
-    /// infrastructure, such as that of an external etcd, but it knows the ports.
+    /// infrastructure, such as that of an external etcd or of the resolver, but it knows the ports.
     pub bypassed_by_node: BTreeSet<Frontend>,
     /// Those on an address of a node, which no allocator reserves for one Service.
     pub on_nodes: BTreeSet<Frontend>,
 }
 
 impl Restrictions {
-    /// `node_port_namespace` returns the namespace of the Service that has a NodePort.
+    /// `node_port_namespace` returns the namespace of the Service that has a NodePort, which may be
+    /// its health check port.
     pub(super) fn of<'a>(
         service: &CompiledService,
         protected: &Protected,
@@ -34,9 +36,9 @@ impl Restrictions {
                 let (protocol, to) = (frontend.protocol_name(), frontend.address());
                 let is_external_ip = kind == FrontendKind::ExternalIp;
                 let mut owner = rightful_owner(protected, service, port, kind, frontend);
-                if protected.nodes.contains(&to.ip())
-                    || is_external_ip && protected.local.contains(&to.ip())
-                {
+                let is_on_node = protected.nodes.contains(&to.ip())
+                    || is_external_ip && protected.local.contains(&to.ip());
+                if is_on_node {
                     all.on_nodes.insert(frontend);
                     let namespace = node_port_namespace(as_node_port(frontend));
                     if namespace.is_some_and(|other| other != service.namespace()) {
@@ -44,10 +46,12 @@ impl Restrictions {
                     }
                 }
                 all.refused.extend(owner.map(|owner| (frontend, owner)));
-                if is_external_ip
-                    && protected.port_owner(protocol, to.port()).is_some()
-                    && !protected.is_api_address(protocol, to)
-                {
+                // The nodes may need DNS to find the API server.
+                let may_be_resolver =
+                    to.port() == DNS_PORT && !is_on_node && service.namespace() != SYSTEM_NAMESPACE;
+                let is_reserved = protected.port_owner(protocol, to.port()).is_some()
+                    && !protected.is_api_address(protocol, to);
+                if is_external_ip && (is_reserved || may_be_resolver) {
                     all.bypassed_by_node.insert(frontend);
                 }
             }

@@ -75,17 +75,18 @@ fn no_service_gets_a_frontend_of_the_infrastructure() {
 
 #[test]
 fn the_node_bypasses_an_external_ip_on_a_port_of_the_control_plane() {
-    for (address, is_external_ip, expected) in [
-        ("198.51.100.1:2379", true, true),
-        ("198.51.100.1:80", true, false),
-        ("198.51.100.1:2379", false, false),
+    for (name, address, is_external_ip, expected) in [
+        ("apps/x", "198.51.100.1:2379", true, true),
+        ("apps/x", "198.51.100.1:80", true, false),
+        ("apps/x", "198.51.100.1:2379", false, false),
+        ("apps/x", "198.51.100.1:53", true, true),
+        ("apps/x", "198.51.100.1:53", false, false),
+        ("apps/x", "172.16.0.2:53", true, false),
+        ("kube-system/x", "198.51.100.1:53", true, false),
     ] {
         let (to, mut delta) = (tcp(address), Delta::default());
-        Table::default().update(
-            "apps/x",
-            Some(asking_for("apps/x", to, is_external_ip)),
-            &mut delta,
-        );
+        let service = asking_for(name, to, is_external_ip);
+        Table::new(Arc::new(protected())).update(name, Some(service), &mut delta);
         assert_eq!(delta.added.contains_key(&Key::Bypassed(to)), expected, "{address}");
     }
 }
@@ -94,7 +95,7 @@ fn the_node_bypasses_an_external_ip_on_a_port_of_the_control_plane() {
 fn an_address_that_becomes_protected_is_withdrawn_and_only_an_administrators_problem_degrades() {
     for (name, health) in [("apps/x", Health::Ok), ("kube-system/x", Health::Degraded)] {
         let (to, mut table, mut delta) =
-            (tcp("172.16.0.254:53"), Table::default(), Delta::default());
+            (tcp("172.16.0.254:80"), Table::default(), Delta::default());
         table.update(name, Some(asking_for(name, to, true)), &mut Delta::default());
         for service in table.set_protected(Arc::new(protected())) {
             table.update(name, Some(service), &mut delta);
@@ -125,11 +126,15 @@ fn an_older_service_cannot_take_an_external_ip_even_across_a_restart() {
 fn a_frontend_on_a_node_takes_neither_a_node_port_nor_an_external_ip() {
     let (to, mut table) = (tcp("172.16.0.2:30080"), Table::new(Arc::new(protected())));
     let with_node_port = compiled(&json!({"ports": [{"port": 80, "nodePort": 30_080}]}), &[]);
+    let with_health_check =
+        CompiledService { health_check_port: Some(30_080), ..compiled(&json!({}), &[]) };
     for (name, service, expected) in [
         ("blog/x", Some(asking_for("blog/x", to, true)), Some("blog/x")),
         ("apps/x", Some(asking_for("apps/x", to, false)), Some("blog/x")),
         ("shop/web", Some(Arc::new(with_node_port)), None),
         ("blog/x", None, None),
+        ("shop/web", None, Some("apps/x")),
+        ("shop/web", Some(Arc::new(with_health_check)), None),
         ("shop/web", None, Some("apps/x")),
     ] {
         table.update(name, service, &mut Delta::default());
