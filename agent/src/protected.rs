@@ -11,12 +11,15 @@ use weft_config::Config;
 use weft_host::{aligned_timer, machine};
 use weft_kube::Kube;
 use weft_kube::protected::Protected;
+use weft_mesh::net::MeshView;
 use weft_netlink::conntrack::local_addresses;
 use weft_netlink::route::{self, Route};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_overlay::addresses::OverlayAddresses;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(4);
+/// Limits the refreshes that changes of the membership cause.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// Documentation addresses, which only the default routes match. Unlike a dump, a route lookup
 /// costs the same on a node with a full BGP table.
 const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
@@ -63,8 +66,13 @@ impl ProtectedTracker {
     }
 
     /// Refreshes the addresses for as long as a feature uses them. Never returns.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(self, mut views: watch::Receiver<Arc<MeshView>>) {
+        let mut ledgers = self.consensus.subscribe();
         while !self.sender.is_closed() {
+            let ledger = ledgers.borrow_and_update().clone();
+            views.mark_unchanged();
+            let lacks_address = |(node, _)| self.addresses.underlay_of(node).is_empty();
+            let is_incomplete = ledger.members().any(lacks_address);
             let protected = self.without_kernel_state();
             let config = self.config.clone();
             if let Ok(protected) =
@@ -73,7 +81,12 @@ impl ProtectedTracker {
             {
                 self.sender.send_replace(Arc::new(protected));
             }
-            aligned_timer::wait(REFRESH_INTERVAL).await;
+            tokio::select! {
+                () = aligned_timer::wait(REFRESH_INTERVAL) => continue,
+                Ok(()) = ledgers.changed() => {}
+                Ok(()) = views.changed(), if is_incomplete => {}
+            }
+            tokio::time::sleep(MIN_REFRESH_INTERVAL).await;
         }
         std::future::pending::<()>().await;
     }

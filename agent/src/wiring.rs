@@ -204,7 +204,7 @@ pub(crate) async fn wire(
         }),
     };
     let balancer = Balancer::start(inputs, &mut tasks)?;
-    tasks.add(protected.run());
+    tasks.add(protected.run(mesh.watch()));
 
     let readiness = ReadinessSources {
         config: config.clone(),

@@ -79,6 +79,15 @@ impl OverlayTable {
         files::read_json_or_none(path, consequence).unwrap_or_default()
     }
 
+    /// Loads the table from `STATE_DIR`.
+    pub(crate) fn stored(config: &Config) -> Self {
+        let mut table = Self::open(&config.state_dir.join(OVERLAY_FILE));
+        if config.uplink.is_empty() {
+            table.internal_ips.clear();
+        }
+        table
+    }
+
     /// Updates the table from the ledger and the mesh, and returns true if it changed. A member
     /// that is down, or has just started and has no overlay address yet, keeps its previous
     /// addresses. Non-members are removed.
@@ -209,12 +218,7 @@ pub(crate) async fn follow(addresses: Arc<OverlayAddresses>, policy: Option<Engi
         }
     };
     // Notify the engine before any update from the API server can arrive.
-    let mut known = OverlayTable::open(&path);
-    if addresses.config.uplink.is_empty() {
-        known.internal_ips.clear();
-    }
-    let mut notified = known.addresses(|_, _| true);
-    *lock(&addresses.table) = known;
+    let mut notified = lock(&addresses.table).addresses(|_, _| true);
     notify(notified.clone());
     let mut seen: Option<(Arc<Ledger>, Arc<MeshView>)> = None;
     let (mut dirty, mut write_at) = (false, Instant::now());

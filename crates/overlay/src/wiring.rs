@@ -20,7 +20,7 @@ use weft_mesh::net::PeerNet;
 use weft_policy::engine::EngineHandle;
 use weft_proto::settings::EncryptionMode;
 
-use crate::addresses::{self, OverlayAddresses};
+use crate::addresses::{self, OverlayAddresses, OverlayTable};
 use crate::detour::{self, DetourDriver};
 use crate::internal_ips;
 use crate::kernel_check::{self, KernelChecker};
@@ -112,7 +112,7 @@ impl Overlay {
             started,
             mesh: mesh.clone(),
             consensus: consensus.clone(),
-            table: Mutex::default(),
+            table: Mutex::new(OverlayTable::stored(&config)),
         });
         let needs_internal_ips = !config.uplink.is_empty() && inputs.policy.is_some();
         tasks.add(addresses::follow(addresses.clone(), inputs.policy));
