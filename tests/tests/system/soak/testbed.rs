@@ -14,7 +14,7 @@ use weft_tests::services::echo::EchoServer;
 use weft_tests::services::endpoint;
 use weft_tests::{Result, apiserver};
 
-use super::model::{INITIAL_NODES, Model, NAMESPACES, Pod, Workload};
+use super::model::{Feature, INITIAL_NODES, Model, NAMESPACES, Pod, Workload};
 use super::objects::{self, EGRESS_NAME, POLICY_NAME, TENANT_NAMESPACE};
 use super::step::Step;
 
@@ -98,6 +98,10 @@ impl Testbed {
                     api.delete(resource, TENANT_NAMESPACE, name)?;
                 }
             }
+            Step::ToggleFeature(Feature::LoadBalancer) if !model.has(Feature::LoadBalancer) => {
+                self.roll_out(model)?;
+                self.release_addresses()?;
+            }
             Step::ToggleFeature(_) => self.roll_out(model)?,
             Step::ToggleSlowApi if model.is_api_slow => {
                 api.inject(Some(Verb::List), "*", Effect::Delay(LIST_DELAY), None);
@@ -157,6 +161,16 @@ impl Testbed {
                 node.terminate()?;
                 self.start_agent(number)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Takes the last step of the manual's procedure for turning the load balancer off.
+    fn release_addresses(&self) -> Result {
+        for Workload { namespace, app } in Workload::all() {
+            self.lab
+                .api
+                .edit("services", namespace, app, |service| service["status"] = json!({}))?;
         }
         Ok(())
     }
