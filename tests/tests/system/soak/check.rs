@@ -166,6 +166,9 @@ pub(super) fn wait_for_traffic(testbed: &Testbed, before: &Model, model: &Model)
         if leak.is_some() {
             return Ok(true);
         }
+        // A new egress IP must take effect even during a fault. The next step relies on that.
+        let pending = mismatches.iter().find(|mismatch| mismatch.leaking_pod.is_some());
+        ensure!(pending.is_none() || !model.has(Feature::LoadBalancer), "{pending:?}");
         let causes = find_causes(testbed, model)?;
         is_right = mismatches.is_empty();
         let wrong = Vec::from_iter(mismatches.iter().take(8).map(|mismatch| &mismatch.description));
