@@ -95,7 +95,12 @@ impl Connection {
             stream.set_read_timeout(Some(timeout))?;
             return Ok(Self::Tcp(stream));
         }
-        let socket = UdpSocket::bind((Family::of(to.ip()).unspecified(), 0))?;
+        Self::open_udp(0, to, timeout)
+    }
+
+    /// Like [`Self::open`], for UDP with a chosen source port.
+    pub fn open_udp(source_port: u16, to: SocketAddr, timeout: Duration) -> io::Result<Self> {
+        let socket = UdpSocket::bind((Family::of(to.ip()).unspecified(), source_port))?;
         socket.connect(to)?;
         socket.set_read_timeout(Some(timeout))?;
         Ok(Self::Udp(socket))

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{anyhow, ensure};
 use weft_lab::netns::Netns;
@@ -15,6 +17,9 @@ use super::objects::{self, EGRESS_IP, service_ips};
 use super::testbed::{OUTSIDE, Testbed, pod_name};
 use crate::diagnose::run_agent;
 use crate::service_proxy::lab::PROBE_TIMEOUT;
+
+/// Below the ephemeral ports, which other sockets may hold.
+const UDP_SOURCE_PORTS: Range<u16> = 10_000..32_000;
 
 /// A connection, and the results that the model allows for it.
 struct Probe {
@@ -89,9 +94,21 @@ fn plan_probes(testbed: &Testbed, model: &Model) -> Vec<Probe> {
     probes
 }
 
+/// Returns the source port for a UDP probe. A random port could match the conntrack entry of an
+/// earlier probe, and so get the NAT of that time.
+fn next_udp_port() -> u16 {
+    static PROBES: AtomicUsize = AtomicUsize::new(0);
+    let index = PROBES.fetch_add(1, Ordering::Relaxed) % UDP_SOURCE_PORTS.len();
+    UDP_SOURCE_PORTS.start + index as u16
+}
+
 fn send(from: &Netns, transport: Transport, to: IpAddr) -> Result<Option<Reply>> {
     let to = SocketAddr::new(to, ECHO_PORT);
-    Ok(from.run(|| Connection::open(transport, to, PROBE_TIMEOUT)?.request())?.ok())
+    let open = || match transport {
+        Transport::Tcp => Connection::open(transport, to, PROBE_TIMEOUT),
+        Transport::Udp => Connection::open_udp(next_udp_port(), to, PROBE_TIMEOUT),
+    };
+    Ok(from.run(|| open()?.request())?.ok())
 }
 
 /// A connection whose result the model does not allow.
