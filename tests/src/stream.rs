@@ -96,9 +96,11 @@ fn transfer(streams: (TcpStream, TcpStream), bytes: usize) -> Result<f64> {
     let mut block = vec![0_u8; CHUNK_BYTES];
     let mut received = 0;
     loop {
-        let length = server
-            .read(&mut block)
-            .with_context(|| format!("transfer stalled after {received} bytes"))?;
+        let length = match server.read(&mut block) {
+            // The kernel does not restart a read that has a timeout.
+            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+            result => result.with_context(|| format!("transfer stalled after {received} bytes"))?,
+        };
         if length == 0 {
             break;
         }

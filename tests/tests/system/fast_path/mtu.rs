@@ -2,7 +2,7 @@
 //! is too big for its destination must take the slow path.
 
 use std::fs::Permissions;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 
@@ -11,7 +11,7 @@ use nix::libc;
 use weft_lab::netns::Netns;
 use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
-use super::{PORT, forwarded_packets, install_forward_counters, wait_programs};
+use super::{forwarded_packets, install_forward_counters, wait_programs};
 
 const SMALL_MTU: &str = "1300";
 /// A UDP payload that fits the tunnel, but not a pod with [`SMALL_MTU`].
@@ -71,8 +71,9 @@ fn check_oversized_datagram(
     once_busy: impl FnOnce() -> Result,
 ) -> Result {
     let address = server.result.addresses()[family].addr();
-    let at = SocketAddr::new(address, PORT);
-    let receiver = server.netns().run(|| UdpSocket::bind(at))??;
+    // A fixed port may still be open in a child process of another test that has not called exec yet.
+    let receiver = server.netns().run(|| UdpSocket::bind((address, 0)))??;
+    let at = receiver.local_addr()?;
     let own = client.result.addresses()[family].addr();
     let sender = client.netns().run(|| UdpSocket::bind((own, 0)))??;
     sender.connect(at)?;
