@@ -40,8 +40,8 @@ pub(crate) fn explain_policy(client: &Client, args: &ExplainArgs) -> Result<Exit
     Ok(ExitCode::from(if response["unknown"] == true { EXIT_UNKNOWN } else { is_denied.into() }))
 }
 
-/// Addresses and `NAMESPACE/POD` go to the policy engine as they are. That needs no token, and the
-/// engine also knows the pods that use the host network or whose node is down.
+/// Addresses and `NAMESPACE/POD` go to the policy engine as they are, because the engine also knows
+/// the pods that use the host network or whose node is down.
 fn resolve_and_query(client: &Client, args: &ExplainArgs) -> Result<Value> {
     let namespace = args.namespace.as_deref();
     if namespace.is_none() {

@@ -10,7 +10,7 @@ use weft_proto::api::services::FrontendKind;
 
 use crate::model::{CompiledService, Frontend, ServicePort};
 
-/// The frontends of one Service that are not served in the ordinary way.
+/// The frontends of one Service to which a restriction applies.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Restrictions {
     /// Those that the Service does not get, each with its rightful owner.
