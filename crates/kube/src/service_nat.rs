@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
+use super::service_backends::{ip, items};
 use super::service_names::Service;
 use super::{Kube, KubeError};
 
@@ -32,14 +33,9 @@ impl ServiceNat {
         if spec["externalTrafficPolicy"] != "Local" {
             let balancers = items(&status["loadBalancer"]["ingress"]).map(|ingress| &ingress["ip"]);
             let all = items(&spec["externalIPs"]).chain(balancers);
-            self.snat_addresses
-                .extend(all.filter_map(|text| text.as_str()?.parse::<IpAddr>().ok()));
+            self.snat_addresses.extend(all.filter_map(ip));
         }
     }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 impl Kube {
@@ -49,7 +45,7 @@ impl Kube {
         let visit = |service: Service| {
             nat.add(&service);
             let all = items(&service.spec["clusterIPs"]).chain([&service.spec["clusterIP"]]);
-            cluster_ips.extend(all.filter_map(|text| text.as_str()?.parse::<IpAddr>().ok()));
+            cluster_ips.extend(all.filter_map(ip));
         };
         self.visit_services(visit).await?;
         // Anyone can list another Service's ClusterIP as an external IP.
