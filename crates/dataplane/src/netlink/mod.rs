@@ -8,6 +8,7 @@ use weft_netlink::request::Request;
 use weft_netlink::route::{self, Mac};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{NLM_F_CREATE, NUD_INCOMPLETE, RTM_NEWNEIGH};
+use weft_proto::Family;
 
 use crate::error::{DataplaneError, netlink_error};
 
@@ -29,6 +30,10 @@ impl Kernel {
     }
 }
 
+/// How much the kernel may queue for a pod while its veth is stopped. On a busy node that takes
+/// hundreds of milliseconds, and the kernel's default holds only about 250 packets.
+const HELD_PACKETS_BYTES: u32 = 32 << 20;
+
 /// Sends `requests` in one system call, and returns the result of each.
 pub(crate) fn send_all(
     socket: &mut NetlinkSocket,
@@ -38,17 +43,21 @@ pub(crate) fn send_all(
     sent.unwrap_or_else(|error| vec![Err(error.into()); requests.len()])
 }
 
-/// Adds the `clsact` qdisc to a device. If the device is up, the kernel stops it for up to a few
-/// milliseconds and drops its egress packets. To avoid that loss, its `neighbors` are marked
-/// unresolved in the meantime, so that packets for them are queued, up to `unres_qlen_bytes`.
-/// Everything is one system call, which completes even if the agent is killed.
+/// Adds the `clsact` qdisc to a device. If the device is up, the kernel stops it for an RCU grace
+/// period and drops its egress packets. To avoid that loss, its `neighbors` are marked unresolved
+/// in the meantime, so that packets for them are queued. Everything is one system call, which
+/// completes even if the agent is killed.
 pub(crate) fn add_clsact_qdisc(
     socket: &mut NetlinkSocket,
     device: u32,
     neighbors: &[(IpAddr, Mac)],
 ) -> Result<(), NetlinkError> {
-    let hold = |ip| route::neighbor(RTM_NEWNEIGH, device, ip, NUD_INCOMPLETE).upsert();
-    let mut batch: Vec<Request> = neighbors.iter().map(|(ip, _)| hold(*ip)).collect();
+    let mut batch = Vec::new();
+    for (address, _) in neighbors {
+        let family = Family::of(*address);
+        batch.push(route::set_unresolved_queue_limit(device, family, HELD_PACKETS_BYTES));
+        batch.push(route::neighbor(RTM_NEWNEIGH, device, *address, NUD_INCOMPLETE).upsert());
+    }
     batch.push(route::new_clsact_qdisc(device).flags(NLM_F_CREATE));
     batch.extend(neighbors.iter().map(|(ip, mac)| route::set_neighbor(device, *ip, *mac)));
     send_all(socket, &batch).into_iter().collect()

@@ -61,6 +61,18 @@ pub fn set_neighbor(link: u32, address: IpAddr, mac: Mac) -> Request {
     entry.attr(NDA_LLADDR, mac).attr(NDA_PROTOCOL, RT_PROTOCOL).upsert()
 }
 
+/// Sets a device's `unres_qlen_bytes`: how much the kernel queues for an unresolved neighbor.
+pub fn set_unresolved_queue_limit(link: u32, family: Family, bytes: u32) -> Request {
+    let table = if family.is_ipv6() { "ndisc_cache" } else { "arp_cache" };
+    let request = Request::new(RTM_SETNEIGHTBL, |w| w.raw(&[family.af_number(), 0, 0, 0]));
+    request.attr(NDTA_NAME, table).with(|w| {
+        w.nest(NDTA_PARMS, |w| {
+            w.attr_u32(NDTPA_IFINDEX, link);
+            w.attr_u32(NDTPA_QUEUE_LENBYTES, bytes);
+        });
+    })
+}
+
 /// Starts a request about the proxy neighbor entry for `address`.
 pub fn proxy_neighbor(kind: u16, link: u32, address: IpAddr) -> Request {
     ndmsg(kind, Family::of(address).af_number(), link, NUD_PERMANENT, NTF_PROXY)

@@ -39,7 +39,7 @@ pub fn tc(kind: u16, link: u32, handle: u32, parent: u32, info: u32) -> Request 
 }
 
 /// Adds a `clsact` qdisc, which holds filters and queues nothing. If the link is up, the kernel
-/// drops its egress packets for up to a few milliseconds.
+/// drops its egress packets for an RCU grace period.
 pub fn new_clsact_qdisc(link: u32) -> Request {
     tc(RTM_NEWQDISC, link, TC_H_CLSACT & TC_H_MAJ_MASK, TC_H_CLSACT, 0).attr(TCA_KIND, "clsact")
 }

@@ -418,6 +418,10 @@ fn existing_pods_get_the_fast_path_without_packet_loss() -> Result {
     let attach = |_| Pod::attach(Shim { fast_path: false, ..node.shim() }, node.sandbox()?);
     let pods = (0..4).map(attach).collect::<Result<Vec<_>>>()?;
     install_proxy_rules(node, pods[0].address())?;
+    // On a busy node, the default queue for an unresolved neighbor overflows. This one does so always.
+    for veth in node.veths()? {
+        node.exec(&["sysctl", &format!("net.ipv4.neigh.{veth}.unres_qlen_bytes=0")])?;
+    }
     let start = |other| Datagrams::start(&pods[0], other, Duration::from_millis(1));
     let datagrams = pods[1..].iter().map(start).collect::<Result<Vec<_>>>()?;
     let streams = [SteadyStream::start(&pods[0], &pods[1])?];
