@@ -14,6 +14,7 @@ use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
 use weft_policy::nflog::protocol_name;
+use weft_policy::state::Protocol;
 use weft_proto::Family;
 use weft_proto::names::POD_GROUP;
 
@@ -46,11 +47,16 @@ const EXTERNAL: Sets =
 const OVERFLOW: Sets =
     Sets { requests: "overflow-requests", replies: "overflow-replies", capacity: 2048 };
 
+/// The connections of local pods with DNAT, each with the address that the pod has dialed.
+const DIALED: &str = "dialed";
+
 /// The contents of the sets.
 #[derive(Debug, Default)]
 pub struct KernelFlows {
-    /// One observation for each element.
+    /// One observation for each request and each reply.
     pub observations: Vec<Observation>,
+    /// One observation for each address that a local pod has dialed and that DNAT has changed.
+    pub dialed: Vec<Observation>,
     /// Why connections may be missing.
     pub loss: Option<&'static str>,
 }
@@ -96,6 +102,11 @@ impl FlowTables {
                     }));
                 }
             }
+            let elements = table.read_expiring_keys(DIALED)?;
+            let oldest_ms = now_ms().saturating_sub(ELEMENT_TIMEOUT_MS);
+            flows.dialed.extend(elements.iter().filter_map(|(key, remaining_ms)| {
+                decode_dialed_element(*family, key, oldest_ms + remaining_ms)
+            }));
         }
         Ok(flows)
     }
@@ -114,6 +125,8 @@ fn open_table(family: Family) -> Result<Table, NetlinkError> {
             SetSpec::new(name, &[ip, ip, PROTO, PORT], &[]).dynamic(it.capacity, Some(timeout))
         })
     });
+    let dialed = SetSpec::new(DIALED, &[ip, ip, PROTO, PORT, ip], &[]);
+    let sets = sets.chain([dialed.dynamic(INTERNAL.capacity, Some(timeout))]);
     Table::open(family.af_number(), TABLE, sets.collect())
 }
 
@@ -135,7 +148,7 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
         ),
         ChainSpec::new(
             "request",
-            [rule().tcp_not_syn().verdict(NF_ACCEPT, None)]
+            [rule().tcp_not_syn().verdict(NF_ACCEPT, None), record_dialed_address(family)]
                 .into_iter()
                 .chain(requests)
                 .chain([rule().goto(EXTERNAL.requests)]),
@@ -148,25 +161,53 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
     chains
 }
 
+/// Returns the register of the port in a key. The addresses and the protocol precede it.
+fn port_register(family: Family) -> u32 {
+    REG + 2 * (family.address_len() as u32 / 4) + 1
+}
+
+/// Loads the server, the protocol and the server's port after the client in [`REG`].
+fn load_server(rule: Rule, family: Family, is_from_client: bool) -> Rule {
+    let port = port_register(family);
+    rule.load_address(!is_from_client, family, REG + family.address_len() as u32 / 4)
+        .load_l4proto(port - 1)
+        .load_transport_field(if is_from_client { 2 } else { 0 }, 2, port)
+}
+
+fn record_dialed_address(family: Family) -> Rule {
+    let client = Rule::default().was_dnat().iif_group(POD_GROUP).load_address(true, family, REG);
+    load_server(client, family, true)
+        .load_original_daddr(family, port_register(family) + 1)
+        .update_set(DIALED, REG)
+}
+
 /// Returns the chain that adds a packet's connection to the set with the same name.
 fn update_chain(family: Family, sets: &Sets, is_from_client: bool) -> ChainSpec {
     let [set, overflow] =
         [sets, &OVERFLOW].map(|it| if is_from_client { it.requests } else { it.replies });
-    let address_registers = family.address_len() as u32 / 4;
-    let port = REG + 2 * address_registers + 1;
+    let port = port_register(family);
     let load_key = |rule: Rule| {
         let rule = rule.load_address(is_from_client, family, REG);
         let rule =
             if *sets == OVERFLOW { rule.mask(REG, &vec![0; family.address_len()]) } else { rule };
-        rule.load_address(!is_from_client, family, REG + address_registers)
-            .load_l4proto(port - 1)
-            .load_transport_field(if is_from_client { 2 } else { 0 }, 2, port)
+        load_server(rule, family, is_from_client)
     };
     let with_port =
         [IPPROTO_TCP, IPPROTO_UDP, IPPROTO_SCTP].map(|it| load_key(Rule::default().l4proto(it)));
     let keys = with_port.into_iter().chain([load_key(Rule::default()).mask(port, &[0, 0])]);
     let updates = keys.map(|it| it.update_set(set, REG).verdict(NF_ACCEPT, None));
     ChainSpec::new(set, updates.chain((*sets == EXTERNAL).then(|| Rule::default().goto(overflow))))
+}
+
+/// Decodes an element of [`DIALED`]. It does not say whether the connection has worked.
+fn decode_dialed_element(family: Family, key: &[u8], at_ms: u64) -> Option<Observation> {
+    let (connection, dialed) =
+        key.split_at_checked(key.len().checked_sub(family.address_len())?)?;
+    let mut observation = decode_element(family, connection, false, at_ms)?;
+    Protocol::parse(&observation.protocol.to_ascii_uppercase())?;
+    observation.record.activity = Activity { service: ip(dialed), ..Activity::default() };
+    observation.opened_ms = Some(at_ms);
+    Some(observation)
 }
 
 fn decode_element(family: Family, key: &[u8], is_reply: bool, at_ms: u64) -> Option<Observation> {

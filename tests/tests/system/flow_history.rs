@@ -218,6 +218,29 @@ fn older_connections_and_those_on_the_first_packet_fast_path_are_recorded() -> R
 }
 
 #[test]
+fn the_dialed_address_is_recorded_without_a_conntrack_entry() -> Result {
+    let lab = start_lab("FLOW_HISTORY", "on")?;
+    suggest(&lab, "shop")?;
+    let (node, web, cache) = (lab.cluster.node(1), &lab.pods["shop/web"], &lab.pods["shop/cache"]);
+    let node_port = format!(
+        "table ip proxy {{ chain in {{ type nat hook prerouting priority dstnat; \
+         tcp dport 30080 dnat to {}:80; }}; }}",
+        cache.address
+    );
+    node.exec(&["nft", &node_port])?;
+    drop(dial(web, node.plan.address, 30080)?);
+    node.exec(&["conntrack", "--flush"])?;
+    let suggestion: PolicySuggestion =
+        node.request("GET", "/v1/policy/suggestion?namespace=shop", b"")?.json()?;
+    let dialed = node.plan.address.to_string();
+    ensure!(
+        suggestion.coverage.warnings.iter().any(|warning| warning.contains(&dialed)),
+        "{suggestion:?}"
+    );
+    Ok(())
+}
+
+#[test]
 fn suggestions_follow_owners_the_dns_service_and_multicast() -> Result {
     let lab =
         PolicyLab::start(|builder| builder.env("FLOW_HISTORY", "on").env("MULTICAST", "shop"))?;

@@ -71,10 +71,10 @@ async fn update(
 ) -> Result<(), String> {
     let (tables, pod_cidrs) = (tables.clone(), ui.consensus.ledger().ranges().to_vec());
     let read = machine::blocking(move || lock(&tables).read(&pod_cidrs, machine::now_ms));
-    let KernelFlows { mut observations, loss } = read
-        .await
-        .map_err(|it| it.to_string())?
-        .map_err(|it| format!("cannot record flows in nftables: {it}"))?;
+    let KernelFlows { mut observations, dialed, loss } =
+        read.await
+            .map_err(|it| it.to_string())?
+            .map_err(|it| format!("cannot record flows in nftables: {it}"))?;
     if let Some(why) = loss {
         lock(&local.recorded).history.report_loss(why, machine::now_ms());
     }
@@ -83,6 +83,7 @@ async fn update(
         return Ok(());
     }
     mark_expired_answers(local, &mut observations).await;
+    observations.extend(dialed);
     ui.flows
         .for_each_tracked(|flow, at_ms| observations.extend(Observation::from_flow(flow, at_ms)))
         .await?;
