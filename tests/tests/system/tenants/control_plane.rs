@@ -83,6 +83,24 @@ fn external_ips_and_node_addresses_cannot_take_the_ports_of_the_control_plane() 
 }
 
 #[test]
+fn a_node_that_joins_later_gets_its_kubelet_port_back() -> Result {
+    let builder = Cluster::builder().nodes(2).peers(1).kubernetes().env("SERVICE_PROXY", "on");
+    let mut cluster = builder.stopped().start()?;
+    cluster.node_mut(1).start()?;
+    wait_synced(cluster.node(1))?;
+    let kubelet = SocketAddr::new(cluster.node(2).plan.address, 10250);
+    let _listener = listen(&cluster.node(2).netns(), kubelet.port())?;
+    let spec = json!({"clusterIP": "10.96.0.11", "externalIPs": [kubelet.ip()],
+        "ports": [{"port": kubelet.port()}]});
+    cluster.api()?.put(&service("x", &spec))?;
+    let pod = cluster.node(1).add_pod()?;
+    wait_error(&pod.netns(), kubelet, ErrorKind::ConnectionRefused)?;
+
+    cluster.node_mut(2).start()?;
+    wait_connect(&pod.netns(), kubelet)
+}
+
+#[test]
 fn stored_rules_that_block_the_api_server_are_corrected() -> Result {
     let mut cluster =
         Cluster::builder().nodes(1).kubernetes().env("SERVICE_PROXY", "on").start()?;
