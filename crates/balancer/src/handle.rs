@@ -242,8 +242,7 @@ impl Balancer {
         if self.config.no_masquerade_cidrs.iter().any(|cidr| cidr.contains(&to)) {
             return Ok(None);
         }
-        let plan = lock(&self.outputs.egress).clone();
-        self.outputs.guard.source_for(&plan, veth, to)
+        self.outputs.guard.source_for(&lock(&self.outputs.egress), veth, to)
     }
 
     /// Returns one health condition for each kind of problem.
