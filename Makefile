@@ -17,6 +17,7 @@
 #   make bench-detach             CNI DEL of a pod that has had traffic, with and without an API server
 #   make bench-check [RENEW=1]    check for performance regressions against the baseline
 #   make bench-compare FROM=v0.1.0   CNI ADD and pod-to-pod traffic, compared with that version
+#   make bench-memory             memory and idle CPU time of the image's agent, with an API server and pods
 #   make bench-ui                 overhead of the web UI and of listing flows
 #   make bench-load-balancer      the load balancer with 1,000 addresses, compared with one
 #   make bench-multicast          multicast, compared with a bridge that floods over VXLAN
@@ -83,7 +84,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-multicast release-check test-kernels test-quick build-tests bpf bpf-check
+.PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-memory bench-multicast release-check test-kernels test-quick build-tests bpf bpf-check
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -208,9 +209,11 @@ pictures: TESTS := ui::pictures
 bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty flow_history::costs ui::workloads::five_hundred
 bench-load-balancer: TESTS := load_balancer::scale
 bench-multicast: TESTS := multicast::benchmark
-pictures bench-ui bench-load-balancer bench-multicast:
+bench-memory: TESTS := footprint::memory
+pictures bench-ui bench-load-balancer bench-memory bench-multicast:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
+	$(if $(filter bench-memory,$@),@IMAGE_PROFILE=dist $(MAKE) --no-print-directory image)
 	$(CARGO_TEST) --test system -- $(TESTS) --include-ignored --nocapture --test-threads 1
 
 # Without SEEDS, runs as many seeds as fit in SECONDS. A failure prints the command to replay it.
@@ -265,7 +268,7 @@ bench:
 # The build profile affects attach latency and the agent's memory use, so these benchmarks measure
 # the binaries as shipped in a release. Some parts of `scale` run no agents.
 WITHOUT_AGENTS := $(filter mesh kernel quic plots,$(ARGS))
-AS_SHIPPED := attach check $(if $(WITHOUT_AGENTS),$(if $(filter agents living,$(ARGS)),scale),scale)
+AS_SHIPPED := attach check memory $(if $(WITHOUT_AGENTS),$(if $(filter agents living,$(ARGS)),scale),scale)
 $(AS_SHIPPED:%=bench-%): export WEFT_BIN_DIR := $(CURDIR)/target/$(TRIPLE)/dist
 
 # Both versions are built by the same script, so that only their sources differ.

@@ -14,12 +14,10 @@ const OPTIONAL_LINK_ARGS: [&str; 2] = [
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    println!("cargo:rerun-if-changed=cold-code.ld");
     let manifest_dir = env::var("CARGO_MANIFEST_DIR").unwrap_or_default();
     set_commit(&manifest_dir);
     if env::var("HOST") == env::var("TARGET") {
-        let linker_script = format!("-T{manifest_dir}/cold-code.ld");
-        for argument in OPTIONAL_LINK_ARGS.into_iter().chain([linker_script.as_str()]) {
+        for argument in OPTIONAL_LINK_ARGS {
             if links_and_runs(argument).unwrap_or(false) {
                 println!("cargo:rustc-link-arg-bins={argument}");
             }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use weft_api::backend::StatusBackend;
 use weft_host::aligned_timer;
-use weft_host::collections::CollectTree;
 use weft_host::rate_limit::LogDedup;
 use weft_mesh::net::PeerNet;
 use weft_proto::api::reason::Property;
@@ -36,7 +35,7 @@ pub(crate) async fn run(reporter: Arc<StatusReporter>) {
         reporter.tracker.persist();
         {
             let own = reporter.conditions.all();
-            let own: BTreeSet<&Reason> = own.iter().map(|c| &c.reason).collect_tree();
+            let own: BTreeSet<&Reason> = own.iter().map(|c| &c.reason).collect();
             let logged =
                 |reason: &Reason| reason.has(Property::LoggedWhenFound) || own.contains(reason);
             found.retain(|c| c.health != Health::Ok && !logged(&c.reason));
@@ -65,7 +64,7 @@ impl ConditionLog {
         for condition in found {
             first.entry(condition.reason.clone()).or_insert(condition);
         }
-        let previous = std::mem::replace(&mut self.active, first.keys().cloned().collect_tree());
+        let previous = std::mem::replace(&mut self.active, first.keys().cloned().collect());
         let resolved = previous.into_iter().filter(|reason| !first.contains_key(reason));
         let mut changes: Vec<_> = resolved
             .filter(|reason| self.dedup.resolve(reason.as_str()))

@@ -31,7 +31,6 @@ use weft_commands::terminal::format_help;
 use weft_commands::{Cli, Cmd, EX_USAGE, PolicyCmd};
 use weft_config::{Config, ConfigErrors, Env, Flags, LogFormat, ProcessEnv, VARS};
 use weft_diagnose::report::LogWriter;
-use weft_host::collections::CollectTree;
 use weft_pods::cni::CleanupReport;
 use weft_proto::settings::Takeover;
 
@@ -185,7 +184,7 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
             into_exit_code(recover::recover(client, yes && !dry_run, force, output.output))
         }
         Cmd::Takeover { nodes, check, undo, finish: finalize, dry_run, output, .. } => {
-            let (nodes, output) = (nodes.into_iter().collect_tree(), output.output);
+            let (nodes, output) = (nodes.into_iter().collect(), output.output);
             let desired = match (undo, finalize) {
                 (true, _) => Takeover::Undo,
                 (_, true) => Takeover::Finish,

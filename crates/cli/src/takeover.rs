@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use weft_commands::Ticker;
-use weft_host::collections::CollectTree;
 use weft_proto::api::{NodeTakeover, Reason, Stage, TakeoverRequest};
 use weft_proto::settings::Takeover;
 
@@ -170,7 +169,7 @@ fn await_old_agents(
 }
 
 fn ensure_nodes_exist(nodes: &[NodeTakeover], names: &NodeNames) -> anyhow::Result<()> {
-    let known: NodeNames = nodes.iter().map(|node| node.name.clone()).collect_tree();
+    let known: NodeNames = nodes.iter().map(|node| node.name.clone()).collect();
     let unknown: Vec<&str> = names.difference(&known).map(String::as_str).collect();
     anyhow::ensure!(
         unknown.is_empty(),

@@ -11,7 +11,6 @@ use weft_cluster::leases::IpamService;
 use weft_config::Config;
 use weft_health::Conditions;
 use weft_health::restart::RestartRequests;
-use weft_host::collections::CollectTree;
 use weft_kube::departed::Member;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
@@ -61,6 +60,6 @@ impl Controller {
         let ledger = self.consensus.ledger();
         let member =
             |name: &str, node| Member { name: name.to_owned(), alive: view.is_alive(node) };
-        ledger.members().map(|(node, m)| (node, member(&m.name, node))).collect_tree()
+        ledger.members().map(|(node, m)| (node, member(&m.name, node))).collect()
     }
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use weft_cluster::consensus::NodeLifetime;
-use weft_host::collections::CollectTree;
 use weft_host::lock;
 use weft_kube::departed::Nodes;
 use weft_kube::nodes::RemovalStatus;
@@ -98,7 +97,7 @@ impl RemovalTracker {
         now: Instant,
     ) -> BTreeMap<NodeId, NodeLifetime> {
         let mut lifetimes: BTreeMap<_, _> =
-            control_plane.iter().map(|node| (*node, NodeLifetime::LongLived)).collect_tree();
+            control_plane.iter().map(|node| (*node, NodeLifetime::LongLived)).collect();
         lifetimes.extend(
             self.0.iter().filter_map(|(node, it)| Some((*node, it.reduced_lifetime(now)?))),
         );
@@ -128,7 +127,7 @@ pub(crate) async fn watch(controller: &Arc<Controller>, ctx: &KubeContext, nodes
             nodes.changed.clear();
             let control_plane =
                 nodes.control_plane.iter().filter_map(|name| ledger.node_by_name(name));
-            (due, control_plane.collect_tree())
+            (due, control_plane.collect())
         };
         let results = join_all(due.into_iter().map(|(node, name)| async move {
             let status = ctx.kube.node_removal_status(&name).await;

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use weft_cluster::consensus::RECOVERY_JUMP;
 use weft_health::{PEER_GRACE_PERIOD, why_recovery_is_unsafe};
-use weft_host::collections::CollectTree;
 use weft_host::text::join_first;
 use weft_kube::KubeError;
 use weft_kube::bootstrap::Record;
@@ -163,7 +162,7 @@ async fn publish_voters(
 /// Returns the Raft voters if each of them has or had a Node, and an empty set otherwise.
 fn voters(controller: &Controller, ctx: &KubeContext) -> BTreeSet<NodeId> {
     let Some(peers) = controller.consensus.other_voters() else { return BTreeSet::new() };
-    let voters: BTreeSet<NodeId> = peers.into_iter().chain([controller.me]).collect_tree();
+    let voters: BTreeSet<NodeId> = peers.into_iter().chain([controller.me]).collect();
     let tracker = ctx.departures();
     if voters.is_subset(tracker.had_node()) { voters } else { BTreeSet::new() }
 }
@@ -308,7 +307,7 @@ async fn is_quorum_lost(
         .iter()
         .filter(|(_, member)| !member.alive)
         .map(|(n, member)| (*n, member))
-        .collect_tree();
+        .collect();
     // Query a few Nodes first, before listing what may be thousands.
     let voters = unresponsive.iter().filter(|(node, _)| votes.voters.contains(node));
     for (_, voter) in voters {
@@ -324,7 +323,7 @@ async fn is_quorum_lost(
         own: ctx.kube.node_name(),
         has_quorum,
         members: &members,
-        alive: &alive.map(|(_, member)| member.record.name.as_str()).collect_tree(),
+        alive: &alive.map(|(_, member)| member.record.name.as_str()).collect(),
         nodes: &nodes,
     };
     match assess_quorum(votes, seen) {

@@ -11,7 +11,6 @@ use weft_cluster::consensus::BootstrapMode;
 use weft_cluster::leases::own_key;
 use weft_cluster::state_dir::archive;
 use weft_config::ServiceProxyMode;
-use weft_host::collections::CollectTree;
 use weft_kube::bootstrap::{BootstrapCandidate, BootstrapStep, Record};
 use weft_kube::cache::Cache;
 use weft_kube::contacts::{self, contact};
@@ -93,7 +92,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
             .targets()
             .into_iter()
             .filter(|t| !controller.config.peers.contains(t))
-            .collect_tree(),
+            .collect(),
         keys: ctx.store.get().keys.clone(),
         ..State::default()
     };
@@ -493,12 +492,9 @@ async fn follow_record(
     // Move votes only after the leaving members are recorded, because the new voters need that
     // list.
     controller.consensus.set_leaving(seen.record.leaving.clone());
-    let own: BTreeSet<String> = controller
-        .underlay
-        .iter()
-        .map(|ip| contact(*ip, controller.config.mesh_port))
-        .collect_tree();
-    let mut desired: BTreeSet<String> = seen.record.contacts.iter().cloned().collect_tree();
+    let own: BTreeSet<String> =
+        controller.underlay.iter().map(|ip| contact(*ip, controller.config.mesh_port)).collect();
+    let mut desired: BTreeSet<String> = seen.record.contacts.iter().cloned().collect();
     desired.retain(|target| !own.contains(target));
     // While isolated, keep trying the earlier targets too.
     if controller.is_isolated() {
@@ -544,7 +540,7 @@ async fn detect_duplicate_ip(
 /// Replaces the mesh targets that this task manages. Targets added by an operator stay.
 fn set_targets(controller: &Controller, state: &mut State, desired: &BTreeSet<String>) {
     let port = controller.config.mesh_port;
-    let desired = desired.iter().map(|contact| contacts::target(contact, port)).collect_tree();
+    let desired = desired.iter().map(|contact| contacts::target(contact, port)).collect();
     let (drop, add) = contacts::diff_targets(&state.targets, &desired);
     if drop.is_empty() && add.is_empty() {
         return;
@@ -584,7 +580,7 @@ async fn discover_peers(
     state.lists += 1;
     let (found, _) = ctx.kube.discover_contacts().await?;
     tracing::info!(found = found.len(), "no peer is reachable: searched the Nodes for peers");
-    let desired: BTreeSet<String> = found.into_iter().collect_tree();
+    let desired: BTreeSet<String> = found.into_iter().collect();
     if !desired.is_empty() {
         set_targets(controller, state, &desired);
     }

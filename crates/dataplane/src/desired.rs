@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
@@ -127,7 +126,7 @@ pub fn desired(intent: &Intent, facts: &NodeFacts) -> Desired {
     }
     let bridge = link_spec(LinkKind::Bridge, bridge_mac(&facts.name), facts.mtu);
     let mut out = Desired {
-        links: tunnels.iter().map(|name| ((*name).to_owned(), vxlan.clone())).collect_tree(),
+        links: tunnels.iter().map(|name| ((*name).to_owned(), vxlan.clone())).collect(),
         addrs: overlay_addresses(intent, facts, &tunnels),
         ranges: intent.ranges.clone(),
         sysctls: desired_sysctls(intent, facts, &tunnels),
@@ -148,7 +147,7 @@ pub fn desired(intent: &Intent, facts: &NodeFacts) -> Desired {
 
 /// Computes the desired state of all pods.
 pub fn desired_pods(intent: &Intent) -> DesiredPods {
-    intent.pods.values().map(desired_pod).collect_tree()
+    intent.pods.values().map(desired_pod).collect()
 }
 
 /// Returns the host-side veth name and the desired state of one pod.

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::names::{
     BRIDGE, ENCRYPTION_OVERHEAD4, ENCRYPTION_OVERHEAD6, OVERHEAD4, OVERHEAD6, WIREGUARD,
@@ -58,7 +57,7 @@ pub(crate) fn explicit_node_addresses(
     let host = node_addrs(&observed.host).filter(|(_, _, global)| *global);
     let single = host.map(|(_, net, _)| net.addr()).chain(overlay.iter().copied());
     let all: BTreeSet<_> =
-        single.map(IpNet::from).chain(observed.host.local.iter().copied()).collect_tree();
+        single.map(IpNet::from).chain(observed.host.local.iter().copied()).collect();
     Some(all.into_iter().collect())
 }
 
@@ -93,7 +92,7 @@ pub(crate) fn usable_addresses(host: &HostFacts) -> Vec<IpAddr> {
     let is_preferred = |net: &IpNet| !host.deprecated.contains(&net.addr());
     let successors = node_addrs(host).filter(|(_, net, global)| *global && is_preferred(net));
     let successors: BTreeSet<_> =
-        successors.map(|(dev, net, _)| (dev, Family::of_net(net))).collect_tree();
+        successors.map(|(dev, net, _)| (dev, Family::of_net(net))).collect();
     node_addrs(host)
         .filter(|(dev, net, _)| {
             is_preferred(net) || !successors.contains(&(dev, Family::of_net(net)))
@@ -147,7 +146,7 @@ pub(crate) fn ra_dependent_devices<'a>(
     let defaults = defaults.map(|(_, _, dev, _)| &**dev);
     let dynamic = host.dynamic_ipv6.iter().map(String::as_str);
     let all = underlay.into_iter().chain(defaults).chain(dynamic).filter(|dev| *dev != "lo");
-    all.chain(["default"]).collect_tree::<BTreeSet<_>>().into_iter()
+    all.chain(["default"]).collect::<BTreeSet<_>>().into_iter()
 }
 
 /// Returns true if packets can leave the node through `dev`, that is, it is neither `lo` nor a
@@ -172,7 +171,7 @@ pub(crate) fn uplink_failures(observed: &Observed) -> BTreeMap<IpAddr, String> {
     let with_reason = |(dev, net, _): &(String, IpNet, bool)| {
         Some((net.addr(), describe_uplink_failure(observed, dev)?))
     };
-    node_addrs(&observed.host).filter_map(with_reason).collect_tree()
+    node_addrs(&observed.host).filter_map(with_reason).collect()
 }
 
 /// Describes the state of the uplinks of `device` if none of them can send.

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::names::BRIDGE;
 
@@ -98,8 +97,8 @@ fn replace_entries<K: Ord + Clone, V: Eq + Clone>(
 /// (`after`) desired state names, along with the bridge and tunnel devices.
 fn observed_subset(all: &Observed, before: &Desired, after: &Desired) -> Observed {
     let link = |name: &str| all.links.get(name).map(|link| (name.to_owned(), link.clone()));
-    let ids: BTreeSet<_> = before.nexthops.keys().chain(after.nexthops.keys()).collect_tree();
-    let routes: BTreeSet<_> = before.routes.keys().chain(after.routes.keys()).collect_tree();
+    let ids: BTreeSet<_> = before.nexthops.keys().chain(after.nexthops.keys()).collect();
+    let routes: BTreeSet<_> = before.routes.keys().chain(after.routes.keys()).collect();
     let gateways = before.neighs.keys().chain(after.neighs.keys());
     let neigh = |(dev, ip): &(&str, IpAddr)| {
         let key = ((*dev).to_owned(), *ip);
@@ -111,23 +110,23 @@ fn observed_subset(all: &Observed, before: &Desired, after: &Desired) -> Observe
         all.fdb.get(&key).map(|vtep| (key, *vtep))
     };
     Observed {
-        links: [BRIDGE].into_iter().chain(TUNNEL_DEVICES).filter_map(link).collect_tree(),
-        neighs: gateways.filter_map(neigh).collect_tree(),
-        fdb: macs.filter_map(vtep).collect_tree(),
+        links: [BRIDGE].into_iter().chain(TUNNEL_DEVICES).filter_map(link).collect(),
+        neighs: gateways.filter_map(neigh).collect(),
+        fdb: macs.filter_map(vtep).collect(),
         foreign_nexthops: ids
             .iter()
             .copied()
             .filter(|id| all.foreign_nexthops.contains(id))
             .copied()
-            .collect_tree(),
+            .collect(),
         nexthops: ids
             .into_iter()
             .filter_map(|id| Some((*id, all.nexthops.get(id)?.clone())))
-            .collect_tree(),
+            .collect(),
         routes: routes
             .into_iter()
             .filter_map(|key| Some((*key, all.routes.get(key)?.clone())))
-            .collect_tree(),
+            .collect(),
         ..Observed::default()
     }
 }

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_host::collections::CollectTree;
 use weft_host::merge_join::merge_join;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
@@ -184,8 +183,7 @@ fn plan_links(
 fn undo_dhcp(current: &mut Cow<'_, Observed>, ops: &mut Vec<Op>) {
     let defaults = current.host.dhcp_defaults.iter().cloned().map(Op::DelDefault);
     let ipv4 = current.dhcp_addrs.iter().filter(|(_, net)| net.addr().is_ipv4());
-    let veths: BTreeSet<_> =
-        ipv4.map(|(dev, _)| dev).filter(|dev| is_host_ifname(dev)).collect_tree();
+    let veths: BTreeSet<_> = ipv4.map(|(dev, _)| dev).filter(|dev| is_host_ifname(dev)).collect();
     let placeholders = veths.into_iter().filter(|dev| !current.with_placeholder.contains(*dev));
     let placeholders = placeholders.map(|dev| Op::AddPlaceholder(dev.clone()));
     let addresses = current.dhcp_addrs.iter().map(|(dev, net)| Op::DelAddr(dev.clone(), *net));
@@ -225,7 +223,7 @@ fn pod_host_nets(pods: &DesiredPods, current: &Observed) -> BTreeSet<IpNet> {
     pods.iter()
         .filter(|(name, _)| current.links.contains_key(*name))
         .flat_map(|(_, pod)| pod.addresses.iter().copied().map(host_net))
-        .collect_tree()
+        .collect()
 }
 
 /// Deletes the `unreachable` routes of IPAM blocks (slices of the pod CIDR) that this node no

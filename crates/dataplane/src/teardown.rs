@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_host::collections::CollectTree;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, is_host_ifname};
 
@@ -80,7 +79,7 @@ fn remove_objects(keep_pods: bool) -> Result<Vec<DataplaneError>, DataplaneError
         errors.push(netlink_error("delete host-side veths", &e));
     }
     let mut indexes: Indexes =
-        observed.links.iter().map(|(name, link)| (name.clone(), link.index)).collect_tree();
+        observed.links.iter().map(|(name, link)| (name.clone(), link.index)).collect();
     let failures = apply(&mut kernel, &mut indexes, &removal_ops(&observed), |_, _| {});
     errors.extend(policy_routing::remove(&mut kernel.raw).err());
     errors.extend(failures.into_iter().map(|e| netlink_error(&e.op.to_string(), &e.why)));

@@ -12,7 +12,6 @@ use tokio::sync::Semaphore;
 use weft_api::messages::{NodeReply, RelayRequest, StepError};
 use weft_cluster::leases::BackendError;
 use weft_commands::short_name;
-use weft_host::collections::CollectTree;
 use weft_mesh::net::{CallError, Service};
 use weft_overlay::query::{QueryError, other_nodes, query_all, read_json, require_key};
 use weft_proto::frame::{Frame, Message};
@@ -47,7 +46,7 @@ pub(crate) async fn relay(
     let is_selected = |name: &String| named.is_empty() || named.contains(name);
     nodes.retain(|_, name| is_selected(name));
     let ids: BTreeMap<String, NodeId> =
-        nodes.iter().map(|(id, name)| (name.clone(), *id)).collect_tree();
+        nodes.iter().map(|(id, name)| (name.clone(), *id)).collect();
 
     let message = DiagnoseQuery { json: request.to_string().into_bytes() };
     let step = serde_json::from_slice(&message.json)

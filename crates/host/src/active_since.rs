@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::collections::CollectTree;
-
 /// A set of keys, each with the time since which it has been continuously active. The caller
 /// defines what "active" means.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +19,7 @@ impl<K: Copy + Ord> ActiveSince<K> {
     pub fn update(&mut self, keys: impl IntoIterator<Item = K>, now: Instant) {
         let before = std::mem::take(&mut self.0);
         let since = |key: K| (key, before.get(&key).copied().unwrap_or(now));
-        self.0 = keys.into_iter().map(since).collect_tree();
+        self.0 = keys.into_iter().map(since).collect();
     }
 
     /// Returns true if no key is active.

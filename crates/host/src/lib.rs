@@ -4,7 +4,6 @@
 
 pub mod active_since;
 pub mod aligned_timer;
-pub mod collections;
 pub mod demand;
 pub mod disk;
 pub mod files;

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId};
 
 use super::recovery::RecoveryRecord;
@@ -145,10 +144,7 @@ impl Record {
                 .filter_map(|cidr| weft_config::parse_range(cidr).ok())
                 .collect(),
             contacts: super::contacts::parse(text("contacts")),
-            leaving: text("leaving")
-                .split_whitespace()
-                .filter_map(|id| id.parse().ok())
-                .collect_tree(),
+            leaving: text("leaving").split_whitespace().filter_map(|id| id.parse().ok()).collect(),
             votes: RecoveryRecord::read(data),
             created_by: text("created-by").to_owned(),
             renewals: text("turn").parse().unwrap_or(0),

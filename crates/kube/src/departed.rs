@@ -14,7 +14,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
 /// How long a Node must be missing from the API server before its node is evicted from the weft
@@ -125,7 +124,7 @@ impl DepartureTracker {
         let absent = self.absent.iter().filter(|(_, since)| has_elapsed(**since));
         self.reliable_since
             .is_some_and(has_elapsed)
-            .then(|| absent.map(|(node, _)| *node).collect_tree())
+            .then(|| absent.map(|(node, _)| *node).collect())
     }
 
     /// Returns the current and former members that had a Node.

@@ -9,7 +9,6 @@ use kube::api::{Api, GetParams, Patch, PatchParams};
 use kube::core::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use weft_host::collections::CollectTree;
 use weft_proto::id::ClusterId;
 
 use super::{ApiPermission, Kube, KubeError};
@@ -176,7 +175,7 @@ impl Node {
         let existing = self.metadata.annotations.as_ref();
         let has = |key: &str| existing.and_then(|existing| existing.get(key));
         let changed: BTreeMap<_, _> =
-            annotations.iter().filter(|(key, value)| has(key) != Some(*value)).collect_tree();
+            annotations.iter().filter(|(key, value)| has(key) != Some(*value)).collect();
         let mut patch = json!({});
         if !changed.is_empty() {
             patch["metadata"] = json!({ "annotations": changed });

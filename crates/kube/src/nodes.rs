@@ -13,7 +13,6 @@ use kube::api::{Api, GetParams, ListParams};
 use kube::core::{ObjectMeta, Request};
 use serde::Deserialize;
 use tokio::sync::mpsc;
-use weft_host::collections::CollectTree;
 use weft_proto::id::ClusterId;
 
 use super::departed::Nodes;
@@ -235,7 +234,7 @@ impl Kube {
             let joined = node.annotations.as_ref().and_then(cluster_of) == Some(cluster);
             Some((node.name?, joined))
         };
-        Ok(self.list_nodes(joined).await?.into_iter().collect_tree())
+        Ok(self.list_nodes(joined).await?.into_iter().collect())
     }
 
     /// Returns the names of all Nodes, bypassing the API server's cache.

@@ -30,7 +30,6 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
 use super::departed::Member;
@@ -165,11 +164,11 @@ pub fn assess_quorum(votes: &RecoveryRecord, view: SurvivorView<'_>) -> QuorumAs
         return QuorumAssessment::Available;
     }
     // Other nodes may have joined, and even become voters, since this node's last ledger update.
-    let known: BTreeSet<&str> = members.values().map(|member| member.name.as_str()).collect_tree();
+    let known: BTreeSet<&str> = members.values().map(|member| member.name.as_str()).collect();
     let in_cluster =
         nodes.iter().filter(|(name, joined)| **joined || known.contains(name.as_str()));
     let silent = in_cluster.filter(|(name, _)| !alive.contains(name.as_str()) && *name != own);
-    let silent: BTreeSet<String> = silent.map(|(name, _)| name.clone()).collect_tree();
+    let silent: BTreeSet<String> = silent.map(|(name, _)| name.clone()).collect();
     if silent.is_empty() { QuorumAssessment::Lost } else { QuorumAssessment::Unresponsive(silent) }
 }
 

@@ -9,7 +9,6 @@ use ipnet::IpNet;
 use quinn::VarInt;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use weft_host::collections::CollectTree;
 use weft_proto::api::{ConnectionStatus, MemberStatus, MeshStatus};
 use weft_proto::frame::Frame;
 use weft_proto::id::{ClusterId, NodeId};
@@ -127,7 +126,7 @@ impl MeshHandle {
     /// another machine.
     pub fn peers_with_verdict(&self) -> BTreeSet<NodeId> {
         let accepting = self.state.accepting_peers().into_iter().map(|(node, _)| node);
-        accepting.chain(lock(&self.state.duplicates.rejections).rejecting_nodes()).collect_tree()
+        accepting.chain(lock(&self.state.duplicates.rejections).rejecting_nodes()).collect()
     }
 
     /// Replaces the cluster keys: the first one signs, and all of them verify. Connections
@@ -239,7 +238,7 @@ impl MeshHandle {
             counters: lock(&self.state.diagnostics.counters)
                 .iter()
                 .map(|(name, n)| ((*name).to_owned(), *n))
-                .collect_tree(),
+                .collect(),
         }
     }
 

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
-use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::NodeRecord;
 use weft_proto::wire::v1::{Failure, LedgerHead};
@@ -342,7 +341,7 @@ impl State {
         };
         *inputs = Some((generation, pool));
         let connected: BTreeSet<NodeId> =
-            lock(&self.transport.pool).all().iter().map(|c| c.node).collect_tree();
+            lock(&self.transport.pool).all().iter().map(|c| c.node).collect();
         let known = lock(&self.membership.liveness);
         let liveness_of = |node: NodeId| {
             let reachable = node == self.own.me || connected.contains(&node);

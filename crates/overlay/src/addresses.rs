@@ -27,7 +27,6 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_config::Config;
 use weft_health::{MAX_SETTLING_PERIOD, PEER_GRACE_PERIOD};
 use weft_host::active_since::ActiveSince;
-use weft_host::collections::CollectTree;
 use weft_host::merge_join::merge_join;
 use weft_host::{aligned_timer, files, lock, machine};
 use weft_ipam::ledger::Ledger;
@@ -162,7 +161,7 @@ impl OverlayTable {
             let others: Vec<IpAddr> = internal.chain(&known.underlay).copied().collect();
             own.map(move |address| (*address, others.clone()))
         });
-        each.collect_tree()
+        each.collect()
     }
 }
 

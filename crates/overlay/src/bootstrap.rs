@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use weft_cluster::consensus::BootstrapMode;
 use weft_config::IpallocInit;
-use weft_host::collections::CollectTree;
 
 /// Normalizes a peer so that each address has one spelling (`10.0.0.1`, `[fd00::1]:7000`), without
 /// the default port. Host names are not resolved.
@@ -56,7 +55,7 @@ pub fn bootstrap_role(
     port: u16,
 ) -> BootstrapMode {
     let normalize = |list: &[String]| -> BTreeSet<String> {
-        list.iter().map(|p| normalize_peer(p, port)).collect_tree()
+        list.iter().map(|p| normalize_peer(p, port)).collect()
     };
     let own = own.map(|ip| ip.to_canonical().to_string());
     let all: Vec<String> = all.iter().map(|ip| ip.to_canonical().to_string()).collect();

@@ -7,7 +7,6 @@ use weft_dataplane::DataplaneHandle;
 use weft_dataplane::desired::condition;
 use weft_dataplane::facts::overhead;
 use weft_health::MAX_LISTED_NODES;
-use weft_host::collections::CollectTree;
 use weft_host::text::join_first;
 use weft_mesh::net::MeshView;
 use weft_proto::Family;
@@ -49,7 +48,7 @@ pub fn reused_address_hint(silent: &[&MemberStatus], members: &[MemberStatus]) -
     let live = members.iter().filter(|member| member.is_alive());
     let live: BTreeMap<IpAddr, &str> = live
         .flat_map(|member| member.underlay.iter().map(move |ip| (*ip, member.name.as_str())))
-        .collect_tree();
+        .collect();
     silent.iter().find_map(|gone| {
         let (address, now) = gone.underlay.iter().find_map(|ip| Some((ip, live.get(ip)?)))?;
         Some(format!(

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
-use weft_host::collections::CollectTree;
 use weft_host::merge_join::merge_join;
 use weft_host::{files, rate_limit};
 use weft_ipam::ledger::Ledger;
@@ -43,13 +42,13 @@ fn is_live(member: &Member) -> bool {
 
 /// Returns those of `addresses` that belong to live nodes, including this one.
 fn addresses_in_use(view: &MeshView, addresses: impl Iterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
-    let addresses: BTreeSet<IpAddr> = addresses.collect_tree();
+    let addresses: BTreeSet<IpAddr> = addresses.collect();
     if addresses.is_empty() {
         return addresses;
     }
     let live = view.members.values().filter(|member| is_live(member));
     let theirs = live.flat_map(|member| member.record.underlay.iter().copied());
-    theirs.filter(|address| addresses.contains(address)).collect_tree()
+    theirs.filter(|address| addresses.contains(address)).collect()
 }
 
 /// Minimum interval between two writes of a file that has an entry for each member.

@@ -9,7 +9,6 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use weft_api::backend::StatusBackend;
 use weft_config::Config;
-use weft_host::collections::CollectTree;
 use weft_host::machine::spawn_in;
 use weft_ipam::Ledger;
 use weft_kube::Kube;
@@ -52,7 +51,7 @@ pub struct PeerResponse {
 /// Returns all other nodes: cluster members, and live nodes that have not joined yet.
 pub fn other_nodes(ledger: &Ledger, mesh: &MeshHandle) -> BTreeMap<NodeId, String> {
     let mut others: BTreeMap<NodeId, String> =
-        ledger.members().map(|(node, member)| (node, member.name.clone())).collect_tree();
+        ledger.members().map(|(node, member)| (node, member.name.clone())).collect();
 
     let view = mesh.view();
     // Include nodes that have not joined: they are the most likely to need troubleshooting.

@@ -18,7 +18,6 @@ use weft_dataplane::wireguard::{
 use weft_dataplane::{DataplaneError, DataplaneHandle};
 use weft_health::{Conditions, MAX_LISTED_NODES, MAX_SETTLING_PERIOD, PEER_GRACE_PERIOD};
 use weft_host::active_since::ActiveSince;
-use weft_host::collections::CollectTree;
 use weft_host::lock;
 use weft_host::text::join_first;
 use weft_mesh::net::{MeshView, PeerNet, Service};
@@ -244,7 +243,7 @@ impl TunnelInputs {
             Some((*node, Peer { underlay: peer.underlay, key, port, fallback, endpoint }))
         };
         DesiredTunnels {
-            peers: self.peers.iter().filter_map(peer).collect_tree(),
+            peers: self.peers.iter().filter_map(peer).collect(),
             local_addresses: own.to_vec(),
             virtual_address: self.virtual_address,
             mtu: self.mtu.saturating_add(overhead),

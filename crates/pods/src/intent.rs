@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use weft_dataplane::intent::{Intent, PodIntent, Routes};
 use weft_health::MAX_SETTLING_PERIOD;
-use weft_host::collections::CollectTree;
 use weft_proto::api::LeaseInfo;
 use weft_proto::names::pod_mac;
 
@@ -35,7 +34,7 @@ pub fn intent<'a>(
         own_addresses,
         blocks: routes.blocks.clone(),
         peers: Arc::clone(&routes.peers),
-        pods: leases.filter_map(|lease| Some((lease.key.clone(), pod(lease)?))).collect_tree(),
+        pods: leases.filter_map(|lease| Some((lease.key.clone(), pod(lease)?))).collect(),
         defer_removals: routes.is_incomplete && uptime < MAX_SETTLING_PERIOD,
     }
 }

@@ -18,7 +18,6 @@ use weft_config::Config;
 use weft_dataplane::{DataplaneError, DataplaneHandle, WiredPod};
 use weft_health::Conditions;
 use weft_health::disk_space::{self, run_dir_unwritable};
-use weft_host::collections::CollectTree;
 use weft_host::rate_limit::LogSampler;
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::{Condition, Health, Reason};
@@ -259,7 +258,7 @@ pub(crate) async fn live_attachments(
     dataplane: &DataplaneHandle,
 ) -> Result<BTreeSet<AttachmentKey>, DataplaneError> {
     let pods = dataplane.wired_pods().await?;
-    Ok(pods.into_iter().map(|pod| pod.alias.key).collect_tree())
+    Ok(pods.into_iter().map(|pod| pod.alias.key).collect())
 }
 
 /// Returns the attachment that a release record names. The plugin writes such a file when a DEL

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_host::collections::CollectTree;
 use weft_proto::api::{ConnectionStatus, FamilyStatus, Health, MemberStatus, Status};
 
 use crate::metrics_writer::{MetricsWriter, flag};
@@ -150,7 +149,7 @@ fn write_node(out: &mut MetricsWriter, status: &Status) {
     out.gauge("weft_uptime_seconds", "Time since the agent started.", node.uptime_s as f64);
     out.header("weft_condition", "gauge", "Active conditions, by reason; always 1.");
     let named = status.conditions.iter().map(|c| (c.reason.as_str(), c.health));
-    for (reason, health) in named.collect_tree::<BTreeSet<_>>() {
+    for (reason, health) in named.collect::<BTreeSet<_>>() {
         let health = match health {
             Health::Ok => "ok",
             Health::Degraded => "degraded",

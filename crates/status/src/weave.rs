@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use weft_host::collections::CollectTree;
 use weft_host::text::sanitize;
 use weft_proto::api::{ConnectionStatus, Status};
 
@@ -29,7 +28,7 @@ pub(crate) struct EncryptedPeers<'a>(Option<BTreeSet<&'a str>>);
 impl<'a> EncryptedPeers<'a> {
     pub(crate) fn from_status(status: &'a Status) -> Self {
         let members = status.mesh.members.iter().filter(|m| m.encrypted == Some(true));
-        Self(status.encryption.as_ref().map(|_| members.map(|m| m.id.as_str()).collect_tree()))
+        Self(status.encryption.as_ref().map(|_| members.map(|m| m.id.as_str()).collect()))
     }
 
     /// Returns whether pod traffic to this connection's node is encrypted, or `None` if encryption

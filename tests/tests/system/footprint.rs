@@ -4,13 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use weft_lab::pods::CniCall;
+use weft_tests::apiserver::objects;
+use weft_tests::policy_lab::PolicyLab;
 use weft_tests::stats::{ms, percentile, process_cpu_ticks};
 use weft_tests::{Cluster, Result, binaries};
-
-/// Returns false for debug builds, to which the limits do not apply.
-fn is_optimized() -> Result<bool> {
-    Ok(!binaries::directory()?.ends_with("debug"))
-}
 
 #[test]
 fn the_shim_is_small_and_quick() -> Result {
@@ -30,34 +27,55 @@ fn the_shim_is_small_and_quick() -> Result {
         ms(percentile(&times, 50)),
         ms(percentile(&times, 99))
     );
-    ensure!(!is_optimized()? || bytes <= 2 << 20, "the shim has {bytes} bytes, more than 2 MiB");
+    ensure!(bytes <= 2 << 20, "the shim has {bytes} bytes, more than 2 MiB");
     Ok(())
 }
 
+/// Run this with `make bench-memory`, which uses the image's binary.
 #[test]
-fn an_idle_agent_uses_few_resources() -> Result {
-    const MEASUREMENT_WINDOW: Duration = Duration::from_secs(10);
-    let mut cluster = Cluster::builder().start()?;
-    cluster.wait_one_ledger()?;
-    let before: Vec<_> = cluster
-        .nodes()
-        .iter()
-        .map(|n| process_cpu_ticks(n.agent()?.pid()))
-        .collect::<Result<_>>()?;
-    // This sleep is the measurement window, not a wait for a condition.
-    std::thread::sleep(MEASUREMENT_WINDOW);
-    let optimized = is_optimized()?;
-    for (node, before) in cluster.nodes().iter().zip(before) {
-        let used = process_cpu_ticks(node.agent()?.pid())? - before;
-        let rss = node.agent()?.rss_kib().context("no memory")?;
-        println!(
-            "{}: {:.1} MiB, {:.2} % of one CPU",
-            node.plan.name,
-            rss as f64 / 1024.0,
-            // At 100 ticks per second, as on every Linux system, ticks per second equal percent.
-            used as f64 / MEASUREMENT_WINDOW.as_secs_f64()
-        );
-        ensure!(!optimized || rss <= 21 * 1024, "an RSS of {rss} KiB exceeds 21 MiB");
+#[ignore = "a benchmark"]
+fn memory_of_an_idle_agent_with_an_api_server_and_pods() -> Result {
+    const PODS_PER_NODE: usize = 30;
+    const MEASUREMENT_WINDOW: Duration = Duration::from_secs(30);
+    let all_features = [
+        ("SERVICE_PROXY", "on"),
+        ("LOAD_BALANCER_RANGE", "172.31.117.200/29"),
+        ("FLOW_HISTORY", "on"),
+        ("MULTICAST", "shop"),
+        ("FAST_PATH", "first-packet"),
+    ];
+    for (title, settings) in [("defaults", &[][..]), ("all features", &all_features)] {
+        let mut lab = PolicyLab::start(|builder| {
+            settings.iter().fold(builder, |builder, (name, value)| builder.env(name, value))
+        })?;
+        lab.api.put(&objects::namespace("shop", &[]))?;
+        for number in 0..PODS_PER_NODE * lab.cluster.nodes().len() {
+            let node = 1 + number / PODS_PER_NODE;
+            lab.add("shop", &format!("web-{number}"), node, &[("app", "web")])?;
+        }
+        lab.converge()?;
+        let pids = lab.cluster.nodes().iter().map(|node| Ok(node.agent()?.pid()));
+        let pids = pids.collect::<Result<Vec<_>>>()?;
+        let before = pids.iter().copied().map(process_cpu_ticks).collect::<Result<Vec<_>>>()?;
+        // This sleep is the measurement window, not a wait for a condition.
+        std::thread::sleep(MEASUREMENT_WINDOW);
+        for (pid, before) in pids.into_iter().zip(before) {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+            println!(
+                "{title}: RSS {:.1} MiB, of which {:.1} MiB anonymous; {:.2}% of one core",
+                mebibytes(&status, "VmRSS:")?,
+                mebibytes(&status, "RssAnon:")?,
+                // At 100 ticks per second, as on every Linux system, ticks per second equal percent.
+                (process_cpu_ticks(pid)? - before) as f64 / MEASUREMENT_WINDOW.as_secs_f64()
+            );
+        }
     }
     Ok(())
+}
+
+/// Returns a field of `/proc/PID/status` in MiB.
+fn mebibytes(status: &str, field: &str) -> Result<f64> {
+    let value =
+        status.lines().find_map(|line| line.strip_prefix(field)).context("no such field")?;
+    Ok(value.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
 }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_host::collections::CollectTree;
 use weft_host::text::{join_first, sanitize};
 use weft_proto::api::takeover::{PathKind, PathProbe};
 use weft_proto::api::{NodeTakeover, Reason, Stage};
@@ -201,7 +200,7 @@ pub(super) fn evaluate_step(
         });
     }
     let unresponsive: BTreeSet<&[IpAddr]> =
-        now.pods.iter().filter(|pod| !pod.answers).map(|pod| &pod.addresses[..]).collect_tree();
+        now.pods.iter().filter(|pod| !pod.answers).map(|pod| &pod.addresses[..]).collect();
     let lost: Vec<&str> = before
         .pods
         .iter()

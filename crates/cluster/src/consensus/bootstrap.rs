@@ -21,7 +21,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ring::digest;
-use weft_host::collections::CollectTree;
 use weft_proto::frame::Message;
 use weft_proto::id::{BootstrapId, NodeId, RaftId};
 use weft_proto::wire::v1::BootstrapState;
@@ -99,7 +98,7 @@ impl BootstrapMode {
                 own_entry: None,
             }),
             Self::MemberList { members, mine: own } => {
-                let sorted: BTreeSet<&String> = members.iter().collect_tree();
+                let sorted: BTreeSet<&String> = members.iter().collect();
                 if let Some(own) = own.as_ref().filter(|own| !sorted.contains(own)) {
                     return Err(ConsensusError::Bootstrap(format!(
                         "this node's address {own} is not in the list {}",
@@ -115,7 +114,7 @@ impl BootstrapMode {
                     .iter()
                     .take(desired_voters(sorted.len()))
                     .map(|a| (seat_of_address(a), Seat { label: (*a).clone(), node: None }))
-                    .collect_tree();
+                    .collect();
                 let mut parts: Vec<&[u8]> = vec![b"weft founding"];
                 for member in &sorted {
                     parts.extend([member.as_bytes(), b"\n"]);

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weft_host::collections::CollectTree;
 use weft_proto::id::{NodeId, RaftId};
 
 use super::bootstrap::BootstrapPlan;
@@ -93,7 +92,7 @@ pub(crate) fn next_step(plan: &BootstrapPlan, round: &QueryRound<'_>) -> Step {
         }
         // Do not bind other excluded nodes: each must pass this check itself.
         let initialized: BTreeSet<NodeId> =
-            responses.iter().filter(|a| a.state.initialized).map(|a| a.node).collect_tree();
+            responses.iter().filter(|a| a.state.initialized).map(|a| a.node).collect();
         counted.retain(|_, node| *node == me || initialized.contains(node));
         return Step::Initialize { bind: counted.into_iter().collect() };
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use weft_host::collections::CollectTree;
 use weft_proto::frame::{Frame, FrameError};
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome, Rejection, format_ranges};
@@ -216,7 +215,7 @@ impl Core {
             nodes.extend(others);
             nodes.truncate(MAX_QUERIED_MEMBERS);
         } else {
-            let neighbors: BTreeSet<NodeId> = self.net.neighbors().into_iter().collect_tree();
+            let neighbors: BTreeSet<NodeId> = self.net.neighbors().into_iter().collect();
             nodes.extend(others.into_iter().filter(|node| neighbors.contains(node)));
             nodes.truncate(MAX_QUERIED_MEMBERS_WITHOUT_SEAT);
         }

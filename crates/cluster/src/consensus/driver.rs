@@ -7,7 +7,6 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use rand::Rng;
 use tokio::time::Instant;
-use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId, RaftId};
 use weft_proto::ledger::{Op, Outcome, Rejection};
 
@@ -190,7 +189,7 @@ impl Core {
         let view = self.net.view();
         let ledger = self.replication.replica.ledger();
         let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<RaftId> = membership.voter_ids().collect_tree();
+        let voters: BTreeSet<RaftId> = membership.voter_ids().collect();
         let me = running.seated.raft_id;
         let LeaderState { unresponsive, failed_learners, stable_since, .. } = state;
         // A seat that is added again gets a fresh timeout. A node that is now a voter has caught
@@ -247,13 +246,10 @@ impl Core {
         let applied = metrics.membership_config.log_id().as_ref() <= metrics.last_applied.as_ref();
         Some(MembershipView {
             me,
-            members: joined.collect_tree(),
+            members: joined.collect(),
             seats,
             changing: membership.get_joint_config().len() > 1 || !applied,
-            failed_learners: failed_learners
-                .iter()
-                .map(|(node, (at, _))| (*node, *at))
-                .collect_tree(),
+            failed_learners: failed_learners.iter().map(|(node, (at, _))| (*node, *at)).collect(),
             stable_for: stable_since.map_or(Duration::ZERO, |since| since.elapsed()),
         })
     }

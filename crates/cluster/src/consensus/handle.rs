@@ -12,7 +12,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::{ConsensusStatus, VoterStatus};
 use weft_proto::id::{ClusterId, NodeId, RaftId, RequestId};
@@ -327,8 +326,7 @@ impl Core {
                 SeatClaim { node, seat, dead_for }
             })
             .collect();
-        let members =
-            self.replication.replica.ledger().members().map(|(node, _)| node).collect_tree();
+        let members = self.replication.replica.ledger().members().map(|(node, _)| node).collect();
         plausible_claims(claims, &members)
             .into_iter()
             .map(|claim| VoterStatus {
@@ -354,7 +352,7 @@ impl Core {
             let node = seat.and_then(|seat| self.voting.seats.resolve(*id, seat, &view));
             node.is_some_and(|node| self.is_holder_alive(node, &view))
         };
-        let alive_ids: BTreeSet<RaftId> = membership.voter_ids().filter(is_alive).collect_tree();
+        let alive_ids: BTreeSet<RaftId> = membership.voter_ids().filter(is_alive).collect();
         is_majority(&alive_ids, membership.get_joint_config())
     }
 

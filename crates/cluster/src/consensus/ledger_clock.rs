@@ -25,7 +25,6 @@
 use std::collections::BTreeMap;
 
 use tokio::time::Instant;
-use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::id::NodeId;
 
@@ -71,7 +70,7 @@ impl LedgerClock {
         let quarantines: BTreeMap<_, ()> = ledger
             .quarantined_prefixes()
             .map(|entry| ((entry.former_owner, entry.until_ms), ()))
-            .collect_tree();
+            .collect();
         self.first_seen.retain(|entry, _| quarantines.contains_key(entry));
         for entry in quarantines.into_keys() {
             self.first_seen.entry(entry).or_insert(now);

@@ -9,7 +9,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_host::collections::CollectTree;
 use weft_proto::id::{NodeId, RaftId};
 
 use super::error::StoreError;
@@ -52,7 +51,7 @@ pub(crate) enum SeatError {
 impl Seats {
     /// Loads the bindings of seats (Raft IDs) to nodes from the consensus store.
     pub(crate) async fn load(db: Db) -> Result<Self, StoreError> {
-        let bound = db.run(Db::bindings).await?.into_iter().collect_tree();
+        let bound = db.run(Db::bindings).await?.into_iter().collect();
         let (bound, advertised) = (Mutex::new(bound), Mutex::default());
         Ok(Self { db, bound, advertised, last_response: Mutex::default() })
     }

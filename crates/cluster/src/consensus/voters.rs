@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_host::collections::CollectTree;
 use weft_proto::id::{NodeId, RaftId};
 
 use super::types::seat_of_node;
@@ -157,7 +156,7 @@ pub(crate) fn plausible_claims(
 pub(crate) fn candidates(s: &MembershipView, timeouts: LossTimeouts) -> Vec<NodeId> {
     // A live node that never took its bootstrap seat may get a seat of its own.
     let holders: BTreeSet<NodeId> =
-        s.seats.values().filter(|v| !is_lost(v, timeouts)).filter_map(|v| v.node).collect_tree();
+        s.seats.values().filter(|v| !is_lost(v, timeouts)).filter_map(|v| v.node).collect();
     let mut free: Vec<_> = s.members.iter().collect();
     free.retain(|(node, member)| {
         let seated = holders.contains(*node) || s.seats.contains_key(&seat_of_node(**node));
@@ -310,7 +309,7 @@ pub(crate) fn next_change(s: &MembershipView, timeouts: LossTimeouts) -> Option<
     }
     for risky in [false, true] {
         if let Some(set) = pool.best(pool.ready, risky) {
-            return Some(MembershipChange::SetVoters(pool.seats_of(set).collect_tree()));
+            return Some(MembershipChange::SetVoters(pool.seats_of(set).collect()));
         }
         // The best set includes new nodes, which must receive the log first.
         if let Some(set) = pool.best(SeatMask::MAX, risky) {
@@ -344,7 +343,7 @@ fn prefer_long_lived(s: &MembershipView, timeouts: LossTimeouts) -> Option<Membe
     if let Some((id, seat)) = ready.max_by_key(|(_, seat)| lifetime(seat)) {
         let set = voters.iter().map(|(id, _)| **id).filter(|id| id != *last).chain([**id]);
         return (seat.caught_up && is_due(lifetime(seat)))
-            .then(|| MembershipChange::SetVoters(set.collect_tree()));
+            .then(|| MembershipChange::SetVoters(set.collect()));
     }
     let next = candidates(s, timeouts).into_iter().next().filter(|_| learners.len() < 2)?;
     let by = s.members.get(&next)?.lifetime;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_host::collections::CollectTree;
 use weft_proto::id::{NodeId, RaftId};
 
 use super::bootstrap::{BootstrapPlan, PeerResponse, seat_of_address, truncate_members};
@@ -55,7 +54,7 @@ pub(crate) struct QueryRound<'a> {
 
 /// Formats the first few names in sorted order, followed by the number of the others.
 pub(super) fn format_names<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    let names: BTreeSet<&str> = names.into_iter().collect_tree();
+    let names: BTreeSet<&str> = names.into_iter().collect();
     let more = names.len().saturating_sub(MAX_LISTED_NODES);
     let shown = names.into_iter().take(MAX_LISTED_NODES).collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{shown} and {more} more") } else { shown }
@@ -155,8 +154,8 @@ impl QueryRound<'_> {
 
 /// Reports that another node bootstraps from a different member list.
 pub(super) fn explain_list_mismatch(plan: &BootstrapPlan, other: &PeerResponse) -> WaitReason {
-    let ours: BTreeSet<&str> = plan.members.iter().map(String::as_str).collect_tree();
-    let theirs: BTreeSet<&str> = other.state.members.iter().map(String::as_str).collect_tree();
+    let ours: BTreeSet<&str> = plan.members.iter().map(String::as_str).collect();
+    let theirs: BTreeSet<&str> = other.state.members.iter().map(String::as_str).collect();
     let both: Vec<&str> = ours.intersection(&theirs).copied().collect();
     // A node that is missing from its own list adds itself. So two lists that were configured
     // identically may differ by the two nodes themselves.

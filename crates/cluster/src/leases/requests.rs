@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_host::collections::CollectTree;
 use weft_ipam::leases::{AllocError, ClaimError};
 use weft_proto::api::{GcRequest, LeaseInfo};
 use weft_proto::attachment::AttachmentKey;
@@ -443,7 +442,7 @@ impl IpamService {
     /// node have their own networks and lists. So a lease with an unknown network (created by an
     /// older plugin, or rebuilt from its interface) is left to its DEL or to the sweep.
     pub fn gc_candidates(&self, request: &GcRequest) -> Vec<AttachmentKey> {
-        let keep: BTreeSet<&AttachmentKey> = request.keep.iter().collect_tree();
+        let keep: BTreeSet<&AttachmentKey> = request.keep.iter().collect();
         let state = self.lock();
         let same = |l: &&LeaseInfo| l.network.is_some() && l.network == request.network;
         let listed = state.leases.values().filter(same).map(|lease| &lease.key);

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::frame::Frame;
 use weft_proto::id::{NodeId, RequestId};
@@ -270,7 +269,7 @@ impl Supplier {
             .blocks()
             .filter(|b| Family::of_net(&b.prefix) == family && b.owner != me)
             .map(|b| b.owner)
-            .collect_tree::<BTreeSet<_>>();
+            .collect::<BTreeSet<_>>();
         let unresponsive = {
             let mut unresponsive = lock(&self.unresponsive);
             // A node that was dead may respond once it restarts.

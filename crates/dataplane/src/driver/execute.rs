@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use weft_host::collections::CollectTree;
 use weft_netlink::thread::DEBOUNCE_DELAY;
 
 use super::{Driver, RECONCILE_RETRY_DELAY};
@@ -31,7 +30,7 @@ impl Driver {
             .links
             .iter()
             .map(|(name, link)| (name.clone(), link.index))
-            .collect_tree();
+            .collect();
         if self.config.previous_cni.is_some() {
             takeover::prepare_route_changes(&mut self.sockets.nft, &plan.ops);
         }
@@ -54,7 +53,7 @@ impl Driver {
         if !gone.is_empty() {
             tracing::debug!(count = gone.len(), "pod veths were deleted since the last reconcile");
             let names = gone.iter().filter_map(OpError::missing_host_veth).map(str::to_owned);
-            self.cache.observed.drop_host_veths(&names.collect_tree());
+            self.cache.observed.drop_host_veths(&names.collect());
             self.schedule.reconcile_at =
                 self.schedule.reconcile_at.min(Instant::now() + DEBOUNCE_DELAY);
         }

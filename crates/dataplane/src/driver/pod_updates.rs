@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use weft_host::collections::CollectTree;
 use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::super::conntrack;
@@ -39,7 +38,7 @@ struct ChangedPods {
 
 impl ChangedPods {
     fn new(intent: &Intent, changes: &[PodChange]) -> Self {
-        let last: BTreeMap<_, _> = changes.iter().map(|(key, pod)| (key, pod)).collect_tree();
+        let last: BTreeMap<_, _> = changes.iter().map(|(key, pod)| (key, pod)).collect();
         Self {
             before: last.keys().filter_map(|key| intent.pods.get(*key).cloned()).collect(),
             after: last.into_values().flatten().cloned().collect(),
@@ -53,8 +52,7 @@ impl ChangedPods {
     /// Returns true if a changed pod requests a host port that another pod has. The winner then
     /// depends on all pods.
     fn has_port_conflict(&self, elements: &Elements) -> bool {
-        let gone: BTreeSet<_> =
-            self.before.iter().flat_map(pod_elements).map(|(k, _)| k).collect_tree();
+        let gone: BTreeSet<_> = self.before.iter().flat_map(pod_elements).map(|(k, _)| k).collect();
         let mut new = Elements::new();
         self.after.iter().flat_map(pod_elements).any(|(key, value)| {
             let existing = elements.get(&key).filter(|_| !gone.contains(&key));
@@ -85,7 +83,7 @@ impl ChangedPods {
 
     /// Returns the desired state of the changed pods only.
     fn desired(&self) -> DesiredPods {
-        self.after.iter().map(desired_pod).collect_tree()
+        self.after.iter().map(desired_pod).collect()
     }
 
     /// Returns the part of the observed state that concerns the changed pods.
@@ -197,7 +195,7 @@ fn element_diff(
         keys.iter()
             .filter_map(|key| source.get_key_value(key))
             .map(|(k, v)| (k.clone(), v.clone()))
-            .collect_tree()
+            .collect()
     };
     let (from, mut to) = (select(current), select(desired));
     if defer_removals {

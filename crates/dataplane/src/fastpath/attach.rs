@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
 use weft_proto::settings::EncryptionMode;
@@ -101,7 +100,7 @@ pub(super) fn candidates(links: &BTreeMap<String, Link>) -> BTreeMap<u32, Side> 
         let plain = matches!(link.kind, LinkKind::Vxlan { external: false, .. });
         (is_ready_pod || name == VXLAN && !plain).then_some((link.index, side))
     };
-    links.iter().filter_map(side).collect_tree()
+    links.iter().filter_map(side).collect()
 }
 
 /// Returns the smallest MTU of the pods' host-side veths. They differ after a migration, or after a

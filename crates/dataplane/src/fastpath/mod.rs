@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_bpf::layout;
-use weft_host::collections::CollectTree;
 use weft_host::linux;
 use weft_host::rate_limit::LogDedup;
 use weft_netlink::nft::queue::QueueExpression;
@@ -295,7 +294,7 @@ impl FastPath {
         for index in candidates.keys() {
             status.first_seen.entry(*index).or_insert(now);
         }
-        status.reasons = excluded.values().map(|reason| reason.text()).collect_tree();
+        status.reasons = excluded.values().map(|reason| reason.text()).collect();
         let is_pod = |index: &u32| candidates.get(index) == Some(&Side::Pod);
         status.slow_pods = excluded.keys().filter(|index| is_pod(index)).count();
         let desired =

@@ -12,7 +12,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{BRIDGE, NFT_TABLE};
 
@@ -206,7 +205,7 @@ fn reachable_allowed(effects: &BTreeMap<String, ChainEffect>, first: &str) -> BT
         let Some(effect) = effects.get(name) else { continue };
         if effect.has_verdict_map {
             // The map may jump to any chain.
-            return effects.values().flat_map(|effect| &effect.allowed).copied().collect_tree();
+            return effects.values().flat_map(|effect| &effect.allowed).copied().collect();
         }
         allowed.extend(&effect.allowed);
         pending.extend(
@@ -320,7 +319,7 @@ impl Chain {
     fn has_accepts(&self, desired: &[RuleSpec]) -> bool {
         let reachable = self.rules.iter().take_while(|rule| !rule.drops_all);
         let fingerprints: BTreeSet<&str> =
-            reachable.filter_map(|rule| rule.fingerprint.as_deref()).collect_tree();
+            reachable.filter_map(|rule| rule.fingerprint.as_deref()).collect();
         desired.iter().all(|rule| fingerprints.contains(rule.fingerprint().as_str()))
     }
 

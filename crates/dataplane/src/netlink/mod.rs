@@ -70,13 +70,5 @@ pub(crate) fn open_kernel() -> Result<Kernel, DataplaneError> {
 /// Runs `f` on a new thread, because the caller's thread may belong to an async runtime. The new
 /// thread inherits the caller's network namespace.
 pub(crate) fn run_off_runtime<R: Send>(f: impl FnOnce() -> R + Send) -> Result<R, DataplaneError> {
-    let mut result = None;
-    spawn_and_join(Box::new(|| result = Some(f())));
-    result.ok_or(DataplaneError::Stopped)
-}
-
-/// Runs `work` on a new thread and waits for it. Deliberately not generic, because the code that
-/// spawns a thread is large.
-fn spawn_and_join(work: Box<dyn FnOnce() + Send + '_>) {
-    let _ = std::thread::scope(|scope| scope.spawn(work).join());
+    std::thread::scope(|scope| scope.spawn(f).join()).map_err(|_| DataplaneError::Stopped)
 }

@@ -37,7 +37,6 @@ use rtnetlink::{Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkV
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use weft_host::collections::CollectTree;
 use weft_proto::names::VNI;
 
 use crate::model::{LinkKind, LinkSpec, Mac};
@@ -202,7 +201,7 @@ fn merge_addresses(all: &mut Vec<AddressMessage>, found: Vec<AddressMessage>) {
         let ips: Vec<_> = address.attributes.iter().filter_map(ip).collect();
         (group_key(address), address.header.prefix_len, ips)
     };
-    let known: BTreeSet<_> = all.iter().map(identity).collect_tree();
+    let known: BTreeSet<_> = all.iter().map(identity).collect();
     all.extend(found.into_iter().filter(|address| !known.contains(&identity(address))));
     all.sort_by_key(group_key);
 }

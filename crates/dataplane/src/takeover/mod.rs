@@ -32,7 +32,6 @@ use std::time::Duration;
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::libc::EBUSY;
-use weft_host::collections::CollectTree;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, bridge_mac, host_ifname};
 
@@ -214,7 +213,7 @@ impl Migrator {
         let mut kernel = open_kernel()?;
         let nft = open_netfilter()?;
         let links = read_links(&mut kernel)?;
-        let indexes = links.iter().map(|(name, link)| (name.clone(), link.index)).collect_tree();
+        let indexes = links.iter().map(|(name, link)| (name.clone(), link.index)).collect();
         Ok(Self { links, indexes, kernel, nft })
     }
 
@@ -447,7 +446,7 @@ pub(crate) fn adopted_devices(links: &BTreeMap<String, Link>, mac: Mac) -> Devic
     let pods = links.iter().filter_map(|(dev, link)| Some((dev.as_str(), link.alias.as_ref()?)));
     pods.filter(|(_, pod)| pod.origin.is_some())
         .map(|(dev, pod)| (dev, advertisement_for(pod, mac)))
-        .collect_tree()
+        .collect()
 }
 
 fn accept_any_mac(nft: &mut NetlinkSocket, devices: &Devices<'_>) -> Result<(), DataplaneError> {

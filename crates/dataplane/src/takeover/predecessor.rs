@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_XFRM};
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::cached_macs::Devices;
@@ -100,7 +99,7 @@ impl Predecessor {
         let ipv6 = self.subnets.iter().any(|subnet| subnet.addr().is_ipv6());
         let found = self.bridge().and_then(|name| Some((name, links.get(name)?.mac)));
         let advertisement = |mac| ipv6.then_some(Advertisement { mac, overrides: false });
-        found.map(|(name, mac)| (name, advertisement(mac))).into_iter().collect_tree()
+        found.map(|(name, mac)| (name, advertisement(mac))).into_iter().collect()
     }
 
     /// Reads the previous CNI plugin's gateways and pod veths on this node. Both are empty before
@@ -111,7 +110,7 @@ impl Predecessor {
             let links = read_links(&mut kernel)?;
             let Some(name) = self.bridge() else {
                 let devices =
-                    links.into_keys().filter(|dev| self.is_routed_pod_veth(dev)).collect_tree();
+                    links.into_keys().filter(|dev| self.is_routed_pod_veth(dev)).collect();
                 return Ok(Layout { gateways: Vec::new(), devices });
             };
             let Some(bridge) = links.get(name).filter(|link| link.kind == LinkKind::Bridge) else {
@@ -217,7 +216,7 @@ fn remove_datapath() -> Result<(), NetlinkError> {
 
 /// Returns the names of all network devices.
 pub fn device_names() -> Result<BTreeSet<String>, DataplaneError> {
-    run_off_runtime(|| Ok(read_links(&mut open_kernel()?)?.into_keys().collect_tree()))?
+    run_off_runtime(|| Ok(read_links(&mut open_kernel()?)?.into_keys().collect()))?
 }
 
 /// Returns whether the kernel has an IPsec policy for a destination in one of `ranges`.

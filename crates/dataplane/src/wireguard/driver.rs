@@ -29,7 +29,6 @@ use super::unanswered::TrafficMonitor;
 use crate::error::DataplaneError;
 use crate::{RETRY_HINT, netlink_error};
 use weft_host::active_since::ActiveSince;
-use weft_host::collections::CollectTree;
 use weft_host::machine;
 use weft_host::rate_limit::{LogDedup, LogSampler};
 use weft_netlink::events::Events;
@@ -303,7 +302,7 @@ impl Driver {
             report.roaming = behind_nat
                 .filter_map(|(node, _)| peer_state(node))
                 .map(|(node, it)| (node, Tunnel { endpoint: it.endpoint, received: it.received }))
-                .collect_tree();
+                .collect();
             let used = report.live.iter().filter_map(peer_state);
             report.unanswered = self.traffic.unanswered(self.started.elapsed(), used);
         }

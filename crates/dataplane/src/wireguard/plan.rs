@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::id::NodeId;
 use weft_proto::names::{ENCRYPTION_RULE_PRIORITY, ENCRYPTION_TABLE, fnv64};
@@ -108,7 +107,7 @@ pub(crate) fn plan(
     let routes = desired_routes(config.mode, desired, &peers, device, now);
     // Routes to known peers without a usable tunnel are removed even while removals are deferred.
     let known: BTreeSet<IpNet> =
-        desired.peers.values().map(|peer| IpNet::from(peer.underlay)).collect_tree();
+        desired.peers.values().map(|peer| IpNet::from(peer.underlay)).collect();
     let stale = |net: &&IpNet| {
         !routes.contains_key(*net) && (!desired.defer_removals || known.contains(*net))
     };
@@ -166,7 +165,7 @@ pub(crate) fn live_nodes(
         state.is_some_and(|state| state.is_live(now) && state.allowed.contains(&net))
             && is_routed == used
     };
-    desired.peers.iter().filter(|(_, peer)| works(peer)).map(|(node, _)| *node).collect_tree()
+    desired.peers.iter().filter(|(_, peer)| works(peer)).map(|(node, _)| *node).collect()
 }
 
 /// Returns those of `ops` that restore something that was correct in `before`, and that other
@@ -188,7 +187,7 @@ pub(crate) fn find_repairs<'a>(
             }
         }
     }
-    let expected: BTreeSet<Op> = plan(config, desired, &before, now).into_iter().collect_tree();
+    let expected: BTreeSet<Op> = plan(config, desired, &before, now).into_iter().collect();
     ops.iter().filter(|op| !expected.contains(*op)).collect()
 }
 
@@ -204,7 +203,7 @@ fn usable_peers<'a>(desired: &'a DesiredTunnels, device: &Device, now: u64) -> P
     peers.sort_by_cached_key(|(node, peer)| {
         (Reverse(claim_score(peer, device, now)), tiebreak(node))
     });
-    let mut taken: BTreeSet<IpAddr> = desired.local_addresses.iter().copied().collect_tree();
+    let mut taken: BTreeSet<IpAddr> = desired.local_addresses.iter().copied().collect();
     let mut out = Peers::new();
     for (_, peer) in peers {
         let own = device.key == Some(peer.key);
@@ -239,7 +238,7 @@ fn desired_routes(
     // be sent unencrypted.
     let no_fallback = desired.peers.values().filter(|peer| !peer.fallback);
     let no_fallback: BTreeSet<(Key, IpAddr)> =
-        no_fallback.map(|peer| (peer.key, peer.underlay)).collect_tree();
+        no_fallback.map(|peer| (peer.key, peer.underlay)).collect();
     let works = |peer: &Peer| {
         no_fallback.contains(&(peer.key, peer.underlay))
             && device.peers.get(&peer.key).is_some_and(|state| state.is_live(now))
@@ -261,7 +260,7 @@ fn desired_routes(
     let routed = peers.values();
     let routed =
         routed.filter(|peer| mode == EncryptionMode::Require || has_nat(peer) || works(peer));
-    routed.filter_map(|peer| route(peer)).collect_tree()
+    routed.filter_map(|peer| route(peer)).collect()
 }
 
 fn plan_device(

@@ -1,6 +1,5 @@
 //! Entry points for the fuzz targets: the parsers of untrusted input.
 
-use weft_host::collections::CollectTree;
 use weft_ipam::Ledger;
 use weft_proto::api::Status;
 use weft_proto::api::network::{Network, NodeReport};
@@ -16,7 +15,7 @@ pub fn reencode_request(json: &[u8]) -> Option<Vec<u8>> {
 
 /// Builds the web UI's overview from the reports of up to 256 nodes.
 pub fn network(status: &Status, reports: Vec<NodeReport>) -> Network {
-    let reports: Reports = (0..=u8::MAX).map(|n| NodeId([n; 16])).zip(reports).collect_tree();
-    let names = reports.iter().map(|(id, it)| (*id, it.summary.name.clone())).collect_tree();
+    let reports: Reports = (0..=u8::MAX).map(|n| NodeId([n; 16])).zip(reports).collect();
+    let names = reports.iter().map(|(id, it)| (*id, it.summary.name.clone())).collect();
     build_overview(status, &Ledger::new(), &names, &reports)
 }

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_host::collections::CollectTree;
 use weft_ipam::Ledger;
 use weft_overlay::cluster_status::apply_kernel_checks;
 use weft_proto::api::network::{
@@ -30,9 +29,9 @@ pub(super) fn build_overview(
     apply_kernel_checks(&mut summaries, status);
     let cluster = ClusterStatus::new(summaries);
     let silent = cluster.nodes.iter().filter(|node| !node.answers);
-    let silent: BTreeSet<&str> = silent.map(|node| node.name.as_str()).collect_tree();
+    let silent: BTreeSet<&str> = silent.map(|node| node.name.as_str()).collect();
     let owners: BTreeMap<&str, _> =
-        status.ipam.owners.iter().map(|owner| (owner.name.as_str(), owner)).collect_tree();
+        status.ipam.owners.iter().map(|owner| (owner.name.as_str(), owner)).collect();
     let mut unlisted = BTreeMap::new();
     for (id, name) in names {
         let (owner, report) = (owners.get(name.as_str()), reports.get(id));

@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use weft_api::messages::Document;
 use weft_cluster::leases::BackendError;
-use weft_host::collections::CollectTree;
 use weft_host::demand::Demand;
 use weft_host::machine::now_ms;
 use weft_mesh::net::PeerNet;
@@ -97,7 +96,7 @@ async fn poll_nodes(
     let (live, dead): (Vec<_>, Vec<_>) = nodes.keys().partition(|node| view.is_alive(**node));
     reports.retain(|node, _| nodes.contains_key(node));
     let (request, chosen) = if nodes.len() <= MAX_SMALL_CLUSTER_NODES {
-        (ViewRequest::Paths, live.iter().copied().collect_tree())
+        (ViewRequest::Paths, live.iter().copied().collect())
     } else {
         let unhealthy = |node: &&NodeId| {
             reports

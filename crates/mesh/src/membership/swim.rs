@@ -11,7 +11,6 @@ use foca::{
 };
 use rand10::SeedableRng;
 use rand10::rngs::SmallRng;
-use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 
@@ -373,7 +372,7 @@ impl Swim {
         if self.announces.removed.is_empty() {
             return;
         }
-        let known: BTreeSet<_> = known.iter().copied().collect_tree();
+        let known: BTreeSet<_> = known.iter().copied().collect();
         let mut dead = std::mem::take(&mut self.announces.removed);
         dead.retain(|id| known.range((id.node, 0)..=(id.node, id.session)).next().is_some());
         let dead: Vec<_> = dead.into_iter().map(Member::down).collect();

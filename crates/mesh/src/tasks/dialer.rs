@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use quinn::VarInt;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
 
@@ -130,10 +129,8 @@ pub(crate) async fn targets_loop(state: Arc<State>) {
     }
     let mut tasks = Tasks(BTreeMap::new());
     loop {
-        let desired: BTreeMap<u64, String> = lock(&state.dialer.targets)
-            .iter()
-            .map(|(name, t)| (t.epoch, name.clone()))
-            .collect_tree();
+        let desired: BTreeMap<u64, String> =
+            lock(&state.dialer.targets).iter().map(|(name, t)| (t.epoch, name.clone())).collect();
         tasks.0.retain(|epoch, task| {
             let keep = desired.contains_key(epoch);
             if !keep {
@@ -286,7 +283,7 @@ pub(crate) async fn maintain_loop(state: Arc<State>) {
         state.update_duplicate_status();
         let view = Arc::clone(&state.membership.view.borrow());
         let conns = lock(&state.transport.pool).all();
-        let connected: BTreeSet<NodeId> = conns.iter().map(|c| c.node).collect_tree();
+        let connected: BTreeSet<NodeId> = conns.iter().map(|c| c.node).collect();
         let live = view
             .members
             .iter()

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
-use weft_host::collections::CollectTree;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
@@ -115,7 +114,7 @@ pub(crate) fn merge_records(state: &State, conn: &Conn, mut records: Vec<NodeRec
     records.retain(|record| record.node != conn.node || record.name == conn.name);
     let misnamed = received - records.len();
     let connected: BTreeSet<NodeId> =
-        lock(&state.transport.pool).all().iter().map(|c| c.node).collect_tree();
+        lock(&state.transport.pool).all().iter().map(|c| c.node).collect();
     let records = records.into_iter().map(Arc::new);
     let result =
         lock(&state.gossip.records).merge(conn.node, records, |node| connected.contains(&node));

@@ -10,7 +10,6 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
 use weft_dataplane::{DataplaneHandle, Traffic, TrafficReader};
-use weft_host::collections::CollectTree;
 use weft_host::{aligned_timer, lock, machine};
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
@@ -70,7 +69,7 @@ impl State {
     /// Creates the state, resuming the `detours` of a previous agent run.
     pub(crate) fn new(detours: &Detours, vxlan_port: u16) -> Self {
         Self {
-            paths: Paths::new(detours.relays().collect_tree()),
+            paths: Paths::new(detours.relays().collect()),
             sweeps: PortSweeps::default(),
             directory: Directory::default(),
             sockets: SourcePorts::default(),
@@ -120,7 +119,7 @@ impl State {
             let node = *node;
             self.directory.mesh_addresses(node).map(move |address| (address, node))
         };
-        self.mesh = self.paths.detours().keys().flat_map(addresses).collect_tree();
+        self.mesh = self.paths.detours().keys().flat_map(addresses).collect();
     }
 }
 

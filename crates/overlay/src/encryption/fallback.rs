@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
 /// Maximum time for which a WireGuard tunnel is paused in favor of plaintext. It bounds how long an
@@ -101,7 +100,7 @@ impl PauseTable {
 
     /// Returns the peers whose traffic is sent in plaintext.
     pub(crate) fn peers(&self) -> BTreeSet<NodeId> {
-        self.0.iter().filter(|(_, pause)| pause.plaintext).map(|(node, _)| *node).collect_tree()
+        self.0.iter().filter(|(_, pause)| pause.plaintext).map(|(node, _)| *node).collect()
     }
 }
 

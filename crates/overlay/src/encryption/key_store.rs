@@ -6,7 +6,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rand::seq::IteratorRandom;
-use weft_host::collections::CollectTree;
 use weft_host::{files, machine};
 use weft_mesh::identity::node_id;
 use weft_proto::id::NodeId;
@@ -113,7 +112,7 @@ impl KeyStore {
     /// Returns the stored statements (signed WireGuard keys) of the requested nodes.
     pub(crate) fn lookup(&self, request: &TunnelKeyQuery) -> TunnelKeys {
         let nodes: BTreeSet<NodeId> =
-            request.nodes.iter().take(TunnelKeys::MAX_KEYS).copied().collect_tree();
+            request.nodes.iter().take(TunnelKeys::MAX_KEYS).copied().collect();
         TunnelKeys { keys: nodes.iter().filter_map(|node| self.get(*node)).cloned().collect() }
     }
 

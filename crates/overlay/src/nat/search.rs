@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weft_dataplane::wireguard::{Endpoint, Tunnel};
-use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::EndpointQuery;
 
@@ -130,7 +129,7 @@ impl EndpointSearch {
                 if attempt == 3 { own } else { addresses[attempt as usize % addresses.len()] };
             Some((*node, Endpoint::Guess { address, received: peer.received }))
         };
-        self.0.iter().filter_map(guess).collect_tree()
+        self.0.iter().filter_map(guess).collect()
     }
 }
 

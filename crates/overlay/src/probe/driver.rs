@@ -10,7 +10,6 @@ use tokio::time::MissedTickBehavior;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_dataplane::DataplaneHandle;
-use weft_host::collections::CollectTree;
 use weft_host::demand::Demand;
 use weft_host::{aligned_timer, lock};
 use weft_mesh::MeshHandle;
@@ -107,7 +106,7 @@ impl ProbeDriver {
 
     /// Returns the health of the path to each peer, according to the periodic probes.
     pub(crate) fn verdicts(&self) -> BTreeMap<NodeId, Verdict> {
-        lock(&self.prober).periodic.verdicts().collect_tree()
+        lock(&self.prober).periodic.verdicts().collect()
     }
 
     /// Returns the broken paths: the peer, the kind of fault, and its duration.
@@ -124,7 +123,7 @@ impl ProbeDriver {
     pub(crate) fn lost_peers(&self, view: &MeshView) -> BTreeMap<NodeId, Duration> {
         let faults = self.path_faults().into_iter();
         let lost = faults.filter(|(node, fault, _)| *fault == Fault::All && view.is_alive(*node));
-        lost.map(|(node, _, age)| (node, age)).collect_tree()
+        lost.map(|(node, _, age)| (node, age)).collect()
     }
 
     /// Returns the peers whose last probe was lost.
@@ -170,7 +169,7 @@ impl ProbeDriver {
     /// Logs changes of the set of broken paths.
     fn log_path_changes(&self, logged: &mut BTreeMap<NodeId, Fault>) {
         let now: BTreeMap<NodeId, Fault> =
-            self.path_faults().into_iter().map(|(node, fault, _)| (node, fault)).collect_tree();
+            self.path_faults().into_iter().map(|(node, fault, _)| (node, fault)).collect();
         if *logged == now {
             return;
         }
@@ -243,7 +242,7 @@ pub(crate) async fn run(
                 if views.has_changed().unwrap_or(false) || current != known {
                     known = current;
                     let view = views.borrow_and_update().clone();
-                    prober.set_peers(now, probe_targets(&view, me, &known.0, known.1).collect_tree());
+                    prober.set_peers(now, probe_targets(&view, me, &known.0, known.1).collect());
                 }
                 let requests = prober.tick(now, rand::random);
                 prober.counters.unsent += send_probes(&requests, &v4, &v6);

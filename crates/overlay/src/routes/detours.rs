@@ -8,7 +8,6 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use weft_dataplane::intent::{PeerIntent, Relay};
 use weft_health::MAX_LISTED_NODES;
-use weft_host::collections::CollectTree;
 use weft_host::files;
 use weft_host::text::{format_utc, join_first};
 use weft_mesh::net::MeshView;
@@ -61,7 +60,7 @@ impl Detours {
             let since_ms = self.0.get(node).map_or(now_ms, |before| before.since_ms);
             (*node, Detour { via: *via, since_ms })
         };
-        self.0 = relays.iter().map(detour).collect_tree();
+        self.0 = relays.iter().map(detour).collect();
         changed
     }
 

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::poll::{PollFd, PollFlags};
-use weft_host::collections::CollectTree;
 use weft_proto::api::{PolicyPod, PolicyTable};
 
 use super::shared::{Command, Shared};
@@ -467,7 +466,7 @@ impl Driver {
     /// meantime.
     fn rescan_established(&self) {
         let synced = matches!(self.rules.stage, Stage::Synced(_));
-        let changed = self.inputs.world.state().subjects.keys().copied().collect_tree();
+        let changed = self.inputs.world.state().subjects.keys().copied().collect();
         let request = ScanRequest { changed, ..ScanRequest::default() };
         if synced
             && self.config.drop_established
@@ -488,7 +487,7 @@ impl Driver {
     fn look_up_unknown_addresses(&self) {
         let sets = self.rules.observed.sets.values().filter(|set| !set.shape.is_interval());
         let known: BTreeSet<IpAddr> =
-            sets.flat_map(|set| set.elements.keys().filter_map(key_address)).collect_tree();
+            sets.flat_map(|set| set.elements.keys().filter_map(key_address)).collect();
         self.shared.lookup_queue.add(known.into_iter().filter(|ip| self.is_unknown_address(*ip)));
     }
 

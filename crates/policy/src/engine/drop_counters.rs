@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::flows::Flow;
 use weft_proto::api::{PolicyDeniedPort, PolicyStatus};
@@ -69,7 +68,7 @@ impl DropCounters {
                 let port = be16(key.get(4..)?)?;
                 Some(((*key.first()?, port), count))
             })
-            .collect_tree();
+            .collect();
         self.update(found, ports);
         Ok(())
     }

@@ -33,7 +33,6 @@ use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
-use weft_host::collections::CollectTree;
 use weft_proto::api::Condition;
 
 use self::cache::{LoadedCache, ObjectCache};
@@ -281,7 +280,7 @@ impl Feed {
         };
         let versions = Arc::new(PolicyVersions::default());
         if let Some(cached) = &cache {
-            let sources = cached.objects.iter().map(|((source, _), _)| *source).collect_tree();
+            let sources = cached.objects.iter().map(|((source, _), _)| *source).collect();
             self.shared.state().core.expect_cache(sources);
             versions.load_cached(cached.objects.iter().map(|(_, parsed)| parsed));
         }

@@ -6,7 +6,6 @@ use std::sync::Once;
 use super::TABLE;
 use super::layout::reset_rule;
 use super::model::{ChainSpec, Edit, Elements, Key, Observed, Set, Shape};
-use weft_host::collections::CollectTree;
 use weft_netlink::codec::{Writer, attr, be32, be64, text};
 use weft_netlink::nft::batch::{
     Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
@@ -260,7 +259,7 @@ pub(crate) fn counts(
         let key = attr(element, 1).and_then(|key| attr(key, 1))?;
         Some((key.into(), attr(element, 7).and_then(parse_counter).unwrap_or_default()))
     };
-    Ok(elements(socket, set, counted)?.into_iter().collect_tree())
+    Ok(elements(socket, set, counted)?.into_iter().collect())
 }
 
 pub fn parse_counter(expression: &[u8]) -> Option<u64> {

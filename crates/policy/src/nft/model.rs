@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_host::collections::CollectTree;
 use weft_netlink::nft::batch::rule_fingerprint;
 use weft_netlink::nft::types::{Chain, Hook};
 use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL};
@@ -172,9 +171,9 @@ pub(crate) fn rebuild(desired: &Desired) -> Edit {
     };
     Edit {
         reset: true,
-        new_sets: desired.sets.iter().map(|(name, set)| (name.clone(), set.shape)).collect_tree(),
+        new_sets: desired.sets.iter().map(|(name, set)| (name.clone(), set.shape)).collect(),
         new_chains: desired.chains.clone(),
-        add: desired.sets.iter().filter_map(filled).collect_tree(),
+        add: desired.sets.iter().filter_map(filled).collect(),
         ..Edit::default()
     }
 }
@@ -212,9 +211,9 @@ pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
         };
     }
     let is_stale = |name: &&String| *name != MULTICAST_CHAIN && !desired.chains.contains_key(*name);
-    edit.old_chains = observed.chains.keys().filter(is_stale).cloned().collect_tree();
+    edit.old_chains = observed.chains.keys().filter(is_stale).cloned().collect();
     let is_stale = |name: &&String| !desired.sets.contains_key(*name);
-    edit.old_sets = observed.sets.keys().filter(is_stale).cloned().collect_tree();
+    edit.old_sets = observed.sets.keys().filter(is_stale).cloned().collect();
     let none = Elements::new();
     for (name, set) in &desired.sets {
         let found = observed.sets.get(name);

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::base_chains::update_base_chains;
@@ -71,7 +70,7 @@ impl RetainedRules {
     /// `local`, and returns those addresses.
     pub(crate) fn prune(&mut self, local: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let gone: BTreeSet<IpAddr> =
-            self.verdicts.keys().map(|(ip, _)| *ip).filter(|ip| !local.contains(ip)).collect_tree();
+            self.verdicts.keys().map(|(ip, _)| *ip).filter(|ip| !local.contains(ip)).collect();
         gone.iter().for_each(|ip| self.mark_reassigned(*ip));
         gone
     }
@@ -99,7 +98,7 @@ impl RetainedRules {
                 .iter()
                 .filter(|(name, _)| fixed.sets.contains_key(*name))
                 .map(|(name, set)| (name.clone(), set.clone()))
-                .collect_tree(),
+                .collect(),
             chains: observed
                 .chains
                 .iter()
@@ -107,7 +106,7 @@ impl RetainedRules {
                     fixed.chains.contains_key(*name) || BASE_CHAINS.contains(&name.as_str())
                 })
                 .map(|(name, chain)| (name.clone(), chain.clone()))
-                .collect_tree(),
+                .collect(),
         };
         let edit =
             diff(&self.desired(&fixed.sets, |chain| observed.chains.contains_key(chain)), &known);
@@ -192,11 +191,11 @@ impl RetainedRules {
         for (name, set) in &observed.sets {
             if !out.sets.contains_key(name) {
                 let stay = set.elements.iter().filter(|(key, _)| !self.is_reassigned(set, key));
-                let elements = stay.map(|(key, value)| (key.clone(), value.clone())).collect_tree();
+                let elements = stay.map(|(key, value)| (key.clone(), value.clone())).collect();
                 out.sets.insert(name.clone(), Set { shape: set.shape, elements });
             }
         }
-        let cached_chains: BTreeSet<String> = out.chains.keys().cloned().collect_tree();
+        let cached_chains: BTreeSet<String> = out.chains.keys().cloned().collect();
         self.insert_verdicts(&mut out, |chain| {
             cached_chains.contains(chain) || observed.chains.contains_key(chain)
         });
@@ -210,7 +209,7 @@ fn filter_by_keys<T: Clone, U>(
     with: &BTreeMap<String, U>,
 ) -> BTreeMap<String, T> {
     let both = of.iter().filter(|(name, _)| with.contains_key(*name));
-    both.map(|(name, value)| (name.clone(), value.clone())).collect_tree()
+    both.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 fn deny_chain(slot: Slot, family: Family) -> String {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::base_chains::BaseChainNeeds;
@@ -28,7 +27,7 @@ impl Tracker {
     /// Creates a tracker for a table that matches `state`.
     pub(crate) fn from_state(state: &PolicyState) -> Self {
         Self {
-            sets: state.sets.iter().map(|(id, (kind, _))| (id.clone(), *kind)).collect_tree(),
+            sets: state.sets.iter().map(|(id, (kind, _))| (id.clone(), *kind)).collect(),
             chains: state.chains.clone(),
             subjects: state.subjects.clone(),
         }
@@ -68,7 +67,7 @@ impl Tracker {
         let now = self.base_chain_needs(families);
         if needs != now {
             let (mut old, mut new): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                (needs.chains().collect_tree(), now.chains().collect_tree());
+                (needs.chains().collect(), now.chains().collect());
             old.retain(|name, _| new.remove(name).is_none());
             edit.old_chains.extend(old.into_keys());
             edit.new_chains.extend(new);
@@ -107,7 +106,7 @@ impl Tracker {
     ) {
         let Some(kind) = self.sets.get(id) else { return };
         let names: BTreeMap<Family, String> =
-            families.iter().map(|family| (family, set_name(*kind, family, id))).collect_tree();
+            families.iter().map(|family| (family, set_name(*kind, family, id))).collect();
         for (family, keys) in members.into_iter().map(keys) {
             if let Some(name) = names.get(&family) {
                 keys.into_iter().for_each(|key| visit(name, key));
@@ -128,7 +127,7 @@ impl Tracker {
         }
         let old = self.subjects.remove(&ip);
         let elements = |of: &Option<Subject>| -> BTreeMap<_, _> {
-            of.iter().flat_map(|subject| elements_of(ip, subject)).collect_tree()
+            of.iter().flat_map(|subject| elements_of(ip, subject)).collect()
         };
         let (before, after) = (elements(&old), elements(&new));
         let changed = |in_other: &BTreeMap<_, _>, (place, value): &SetEntry| {
@@ -161,7 +160,7 @@ impl Tracker {
         let added = delta.add.iter().filter(|(id, _)| !delta.new_sets.contains_key(*id));
         let added = added.map(|(id, elements)| (id, elements, Action::Accept));
         let mut out: BTreeSet<IpAddr> =
-            delta.subjects.iter().filter(|(_, s)| s.is_some()).map(|(ip, _)| *ip).collect_tree();
+            delta.subjects.iter().filter(|(_, s)| s.is_some()).map(|(ip, _)| *ip).collect();
         for (id, elements, harmless) in removed.chain(added) {
             let is_restrictive = |rule: &Rule| rule.action != harmless && named(rule, id);
             if self.chains.values().any(|c| c.admin.iter().chain(&c.main).any(is_restrictive)) {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
-use weft_host::collections::CollectTree;
 
 /// A reference-counted string, which [`Interner`] deduplicates across objects.
 pub type Text = Arc<str>;
@@ -40,7 +39,7 @@ impl fmt::Debug for Labels {
 
 impl FromIterator<(String, String)> for Labels {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(pairs: I) -> Self {
-        let sorted: BTreeMap<String, String> = pairs.into_iter().collect_tree();
+        let sorted: BTreeMap<String, String> = pairs.into_iter().collect();
         Self(sorted.into_iter().map(|(k, v)| (k.into(), v.into())).collect())
     }
 }

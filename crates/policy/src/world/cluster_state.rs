@@ -5,7 +5,6 @@ pub(super) mod reported_addresses;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use weft_host::collections::CollectTree;
 use weft_proto::attachment::TRUNCATION_MARK;
 
 use super::compile::{self, SelectedPolicies};
@@ -106,8 +105,7 @@ impl ClusterState {
             }
             Change::NamespaceGone(name) => self.set_namespace(&name, None, touched),
             Change::AllNamespaces(all) => {
-                let new: BTreeSet<&Text> =
-                    all.iter().map(|namespace| &namespace.name).collect_tree();
+                let new: BTreeSet<&Text> = all.iter().map(|namespace| &namespace.name).collect();
                 let gone: Vec<Text> =
                     self.namespaces.keys().filter(|name| !new.contains(name)).cloned().collect();
                 gone.iter().for_each(|name| self.set_namespace(name, None, touched));
@@ -121,7 +119,7 @@ impl ClusterState {
             }
             Change::NodeGone(name) => touched.nodes |= self.nodes.remove(&name).is_some(),
             Change::AllNodes(all) => {
-                let all = all.into_iter().map(|node| (node.name.clone(), node)).collect_tree();
+                let all = all.into_iter().map(|node| (node.name.clone(), node)).collect();
                 touched.nodes |= self.nodes != all;
                 self.nodes = all;
             }
@@ -139,7 +137,7 @@ impl ClusterState {
             Change::AllPolicies(all) => {
                 let id =
                     |policy: &NetworkPolicy| (policy.id.namespace.clone(), policy.id.name.clone());
-                let new: BTreeSet<(Text, Text)> = all.iter().map(id).collect_tree();
+                let new: BTreeSet<(Text, Text)> = all.iter().map(id).collect();
                 let old =
                     self.namespaces.values().flat_map(|namespace| namespace.policies.values());
                 let gone: Vec<_> = old.map(id).filter(|id| !new.contains(id)).collect();
@@ -153,7 +151,7 @@ impl ClusterState {
             }
             Change::ClusterPolicyGone(name) => self.set_cluster_policy(&name, None, touched),
             Change::AllClusterPolicies(all) => {
-                let new: BTreeSet<&Text> = all.iter().map(|policy| &policy.id.name).collect_tree();
+                let new: BTreeSet<&Text> = all.iter().map(|policy| &policy.id.name).collect();
                 let old = self.cluster_policies.iter().map(|policy| policy.id.name.clone());
                 let gone: Vec<Text> = old.filter(|name| !new.contains(name)).collect();
                 gone.iter().for_each(|name| self.set_cluster_policy(name, None, touched));
@@ -168,7 +166,7 @@ impl ClusterState {
             Change::Local(lease) => self.set_local(lease.id.clone(), Some(lease), touched),
             Change::LocalGone(id) => self.set_local(id, None, touched),
             Change::AllLocal(all) => {
-                let new: BTreeSet<&Text> = all.iter().map(|lease| &lease.id).collect_tree();
+                let new: BTreeSet<&Text> = all.iter().map(|lease| &lease.id).collect();
                 let gone: Vec<Text> =
                     self.locals.keys().filter(|id| !new.contains(id)).cloned().collect();
                 gone.into_iter().for_each(|id| self.set_local(id, None, touched));
@@ -339,7 +337,7 @@ impl ClusterState {
         }
         let Some(mut lease) = new else { return };
         lease.addresses = {
-            let unique: BTreeSet<IpAddr> = lease.addresses.iter().copied().collect_tree();
+            let unique: BTreeSet<IpAddr> = lease.addresses.iter().copied().collect();
             unique.into_iter().collect()
         };
         for &address in &lease.addresses {

@@ -6,7 +6,6 @@ use super::merge::{RuleMerger, SetDefs};
 use crate::objects::cluster::{ClusterPolicy, ClusterRule, Tier};
 use crate::objects::{NamedPort, NetworkPolicy, Text, network};
 use crate::state::{Action, Chain, Direction, Peers, Ports, Rule, SetId};
-use weft_host::collections::CollectTree;
 
 /// The policies that select a pod in one direction.
 #[derive(Debug, Default)]
@@ -125,7 +124,7 @@ pub(super) fn chain(
             Ports::PerDestination(id) => Some(id),
             Ports::Any | Ports::Listed(_) => None,
         }))
-        .collect_tree();
+        .collect();
     sets.retain(|id, _| referenced.contains(id));
     (Some(chain), sets)
 }

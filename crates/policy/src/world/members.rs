@@ -9,7 +9,6 @@ use super::update::CompiledState;
 use crate::objects::Pod;
 use crate::objects::selector::Selector;
 use crate::state::{Delta, Element, Protocol, SetId};
-use weft_host::collections::CollectTree;
 
 /// Maximum number of new pod groups (selectors) whose sets are filled by searching for each group's
 /// pods. With more, it is the other way round: each pod is looked up in the index.
@@ -35,19 +34,19 @@ impl CompiledState {
                 }
             }
         }
-        let both: BTreeSet<u32> = holder.sets.iter().chain(desired.keys()).copied().collect_tree();
+        let both: BTreeSet<u32> = holder.sets.iter().chain(desired.keys()).copied().collect();
         for number in both {
             let Some(set) = self.sets.get(number) else { continue };
             let Some((_, current)) = self.state.sets.get_mut(&set.id) else { continue };
             let new: BTreeSet<Element> =
-                desired.get(&number).into_iter().flatten().copied().collect_tree();
+                desired.get(&number).into_iter().flatten().copied().collect();
             let old: BTreeSet<Element> = match set.def {
                 SetDef::Ports(..) => {
                     let first = Element::Port(address, Protocol::Tcp, 0);
                     let last = Element::Port(address, Protocol::Sctp, u16::MAX);
-                    current.range(first..=last).copied().collect_tree()
+                    current.range(first..=last).copied().collect()
                 }
-                _ => current.get(&Element::Address(address)).copied().into_iter().collect_tree(),
+                _ => current.get(&Element::Address(address)).copied().into_iter().collect(),
             };
             apply_difference(&set.id, current, &old, &new, delta);
         }
@@ -93,7 +92,7 @@ impl CompiledState {
             }
             let Some((_, current)) = self.state.sets.get_mut(&set.id) else { continue };
             let elements = |of: &dyn Fn(&IpAddr) -> bool| -> BTreeSet<Element> {
-                touched.iter().filter(|ip| of(ip)).map(|ip| Element::Address(*ip)).collect_tree()
+                touched.iter().filter(|ip| of(ip)).map(|ip| Element::Address(*ip)).collect()
             };
             let old = elements(&|ip| current.contains(&Element::Address(*ip)));
             let new = elements(&|ip| matches_via_underlay(known, *ip, ranges));
@@ -147,7 +146,7 @@ impl CompiledState {
                 SetDef::Nodes(selector) => node_elements(known, selector),
                 SetDef::Domain(_) => continue,
                 SetDef::Ranges(ranges) => {
-                    ranges.iter().map(|&(low, high)| Element::Range(low, high)).collect_tree()
+                    ranges.iter().map(|&(low, high)| Element::Range(low, high)).collect()
                 }
                 SetDef::Overlay(ranges) => {
                     let all =
@@ -188,7 +187,7 @@ fn apply_difference(
 fn node_elements(known: &ClusterState, selector: &Selector) -> BTreeSet<Element> {
     let selected = known.nodes.values().filter(|node| selector.matches(&node.labels));
     let node_addresses: BTreeSet<IpAddr> =
-        selected.flat_map(|node| node.addresses.iter().copied()).collect_tree();
+        selected.flat_map(|node| node.addresses.iter().copied()).collect();
     let overlay_entries = known
         .overlay
         .iter()
@@ -198,7 +197,7 @@ fn node_elements(known: &ClusterState, selector: &Selector) -> BTreeSet<Element>
         .chain(&node_addresses)
         .copied()
         .map(Element::Address)
-        .collect_tree()
+        .collect()
 }
 
 /// Returns true if `ranges` contain an underlay address of the node whose address in the pod CIDR

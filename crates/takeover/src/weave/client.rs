@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
 use serde::Deserialize;
-use weft_host::collections::CollectTree;
 use weft_http::{Error, Request};
 
 use super::ring::Report;
@@ -39,7 +38,7 @@ pub(super) fn owned() -> Result<BTreeMap<String, Vec<IpAddr>>> {
     let all: Owned = serde_json::from_slice(&request("GET", "/ip")?)?;
     let addresses = |owner: &Owner| owner.addrs.iter().map(IpNet::addr).collect();
     let all = all.owned.unwrap_or_default().into_iter();
-    Ok(all.map(|owner| (owner.containerid.clone(), addresses(&owner))).collect_tree())
+    Ok(all.map(|owner| (owner.containerid.clone(), addresses(&owner))).collect())
 }
 
 /// Assigns an address to a container.

@@ -14,7 +14,6 @@ use anyhow::{Result, ensure};
 use ipnet::IpNet;
 use weft_config::Config;
 use weft_dataplane::takeover::device_names;
-use weft_host::collections::CollectTree;
 use weft_host::machine;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::ledger::format_ranges;
@@ -136,8 +135,7 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
 /// Reserves all free addresses in these blocks for weft.
 pub(crate) fn reserve(gateway: IpNet, parts: &[IpNet]) -> Result<()> {
     let owned = client::owned()?;
-    let taken: BTreeSet<IpAddr> =
-        owned.into_values().flatten().chain([gateway.addr()]).collect_tree();
+    let taken: BTreeSet<IpAddr> = owned.into_values().flatten().chain([gateway.addr()]).collect();
     for address in parts.iter().flat_map(addresses).filter(|ip| !taken.contains(ip)) {
         client::claim(RESERVATION_ID, IpNet::new(address, gateway.prefix_len())?)?;
     }

@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use nix::libc::{EAFNOSUPPORT, EOPNOTSUPP};
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
 
@@ -52,7 +51,7 @@ pub(crate) fn reconcile(
         }
         // A kernel without policy routing has no rules that could interfere.
         let Ok(rules) = rule::read(kernel, family) else { continue };
-        let own: BTreeSet<WeftRule> = rules.iter().filter_map(Rule::as_weft_rule).collect_tree();
+        let own: BTreeSet<WeftRule> = rules.iter().filter_map(Rule::as_weft_rule).collect();
         // Built lazily, because foreign rules are rare and there may be thousands of peers.
         let mut prober = None;
         let find_diversion = |rule: &Rule| {
@@ -103,7 +102,7 @@ fn desired_rules(
     mut find_diversion: impl FnMut(&Rule) -> Option<Diversion>,
 ) -> (BTreeSet<WeftRule>, Option<Condition>) {
     let at = |priority: u32| -> BTreeSet<WeftRule> {
-        ranges.iter().map(|range| WeftRule { priority, range: *range }).collect_tree()
+        ranges.iter().map(|range| WeftRule { priority, range: *range }).collect()
     };
     let main = rules.iter().filter(|rule| rule.is_main()).map(|rule| rule.priority).min();
     let foreign = |rule: &&Rule| rule.may_divert() && main.is_none_or(|main| rule.priority < main);

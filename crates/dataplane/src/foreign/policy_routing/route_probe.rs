@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use nix::libc::{EACCES, EHOSTUNREACH, ENETUNREACH};
-use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::rule::Rule;
@@ -49,7 +48,7 @@ impl<'a> RouteProber<'a> {
         let index = |dev: &String| observed.links.get(dev).map(|link| link.index);
         let pods = observed.pod_routes.iter().filter(|(net, _)| of_family(&net.addr()));
         let pods = pods.filter_map(|(net, route)| Some((net.addr(), index(&route.dev)?)));
-        let pods: BTreeMap<_, _> = pods.collect_tree();
+        let pods: BTreeMap<_, _> = pods.collect();
         let peers = observed.routes.iter().filter(|(_, route)| route.is_to_peer());
         let remote = peers.map(|((net, _), _)| net.addr()).find(of_family);
         Self {

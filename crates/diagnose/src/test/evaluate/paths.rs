@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use weft_host::collections::CollectTree;
 use weft_host::text::{join_first, pluralize};
 use weft_overlay::connect::format_millis;
 
@@ -88,8 +87,7 @@ pub(super) fn find_failed_paths(test: &Test) -> Vec<FailedPath<'_>> {
 
 /// Formats paths like `n1 ↔ n3, n2 → n3; n3 is on all of them`.
 fn format_paths(paths: &[&FailedPath<'_>]) -> String {
-    let all: BTreeSet<_> =
-        paths.iter().map(|path| (path.from, path.to, path.family)).collect_tree();
+    let all: BTreeSet<_> = paths.iter().map(|path| (path.from, path.to, path.family)).collect();
     let mut named = Vec::new();
     for (from, to, only) in &all {
         let both = all.contains(&(*to, *from, *only));
@@ -133,7 +131,7 @@ pub(super) fn check_paths(test: &Test, faults: &[FailedPath<'_>]) -> Vec<Check> 
         if let Some((from, error)) = blocked.iter().find_map(|it| Some((it.from, it.error?))) {
             message.push_str(&format!("; the kernel of {from} fails to send them: {error}"));
         }
-        let ports: BTreeSet<u16> = test.participants().map(|(_, it)| it.vxlan_port).collect_tree();
+        let ports: BTreeSet<u16> = test.participants().map(|(_, it)| it.vxlan_port).collect();
         let hint = match ports.first() {
             Some(port) if ports.len() == 1 => format!(
                 "open UDP {port} (or the encryption port, if ENCRYPTION is set) in this \

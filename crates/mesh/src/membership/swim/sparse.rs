@@ -13,7 +13,6 @@ use foca::{AccumulatingRuntime, Codec, Foca, Identity, Member, Message, State, T
 use rand10::SeedableRng;
 use rand10::rngs::SmallRng;
 use rand10::seq::{IteratorRandom, SliceRandom};
-use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 
@@ -241,7 +240,7 @@ impl Swim {
         let peer_is_larger = (there, from) > (here, me.node);
         let neighbors =
             self.peers.connected.keys().filter(|node| !self.peers.silent.contains(node));
-        let responsive: BTreeSet<NodeId> = neighbors.copied().chain([from]).collect_tree();
+        let responsive: BTreeSet<NodeId> = neighbors.copied().chain([from]).collect();
         let any_responsive = |ids: &[SwimId]| ids.iter().any(|id| responsive.contains(&id.node));
         if dead_here.len() >= threshold && peer_is_larger {
             if any_responsive(&dead_here) {

@@ -18,7 +18,6 @@ use crate::nft::track::Tracker;
 use crate::objects::{LocalPod, PodRef, Text};
 use crate::state::{Delta, SetId};
 use crate::world::Change;
-use weft_host::collections::CollectTree;
 use weft_host::lock;
 use weft_netlink::thread;
 use weft_proto::settings::UnknownPods;
@@ -184,8 +183,7 @@ impl Driver {
             _ if first_sync => {
                 self.rules.stage = Stage::Synced(Tracker::from_state(self.inputs.world.state()));
                 if self.config.drop_established {
-                    request.changed =
-                        self.inputs.world.state().subjects.keys().copied().collect_tree();
+                    request.changed = self.inputs.world.state().subjects.keys().copied().collect();
                 }
                 self.look_up_unknown_addresses();
                 self.rules.observed = Observed::default();
@@ -209,7 +207,7 @@ impl Driver {
     /// released.
     fn update_local_pods(&mut self, pods: &[LocalPod]) -> BTreeSet<IpAddr> {
         let new: BTreeMap<Text, LocalPod> =
-            pods.iter().map(|pod| (pod.id.clone(), pod.clone())).collect_tree();
+            pods.iter().map(|pod| (pod.id.clone(), pod.clone())).collect();
         let old = std::mem::replace(&mut self.inputs.local, new);
         let families =
             Families::of(self.inputs.local.values().flat_map(|pod| pod.addresses.iter()));
@@ -218,7 +216,7 @@ impl Driver {
             let each = |(id, pod): (&Text, &LocalPod)| {
                 pod.addresses.iter().map(|ip| (*ip, id.clone())).collect::<Vec<_>>()
             };
-            of.iter().flat_map(each).collect_tree()
+            of.iter().flat_map(each).collect()
         };
         let holders = holder(&self.inputs.local);
         // This includes addresses that have been reassigned to another pod in the meantime.
@@ -226,8 +224,8 @@ impl Driver {
             .into_iter()
             .filter(|(ip, id)| holders.get(ip) != Some(id))
             .map(|(ip, _)| ip)
-            .collect_tree();
-        let now: BTreeSet<IpAddr> = holders.into_keys().collect_tree();
+            .collect();
+        let now: BTreeSet<IpAddr> = holders.into_keys().collect();
         if matches!(self.rules.stage, Stage::Waiting) {
             // Leases from the previous run keep their rules, even if they have none.
             let mut retained = RetainedRules::from_observed(&self.rules.observed);

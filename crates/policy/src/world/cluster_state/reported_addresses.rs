@@ -6,7 +6,6 @@ use std::net::IpAddr;
 
 use crate::objects::{Pod, PodRef, Text};
 use crate::world::cluster_state::{ClusterState, Touched};
-use weft_host::collections::CollectTree;
 
 /// A node's report of which pod has an address in one of its blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,8 +31,7 @@ pub(in crate::world) struct NodeReportedAddresses {
 
 impl NodeReportedAddresses {
     fn all(&self) -> Box<[IpAddr]> {
-        let all: BTreeSet<IpAddr> =
-            self.from_api.iter().chain(&self.from_node).copied().collect_tree();
+        let all: BTreeSet<IpAddr> = self.from_api.iter().chain(&self.from_node).copied().collect();
         all.into_iter().collect()
     }
 }
