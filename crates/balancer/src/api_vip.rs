@@ -12,10 +12,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use weft_kube::readiness::{Readiness, check_readiness};
 use weft_layer2::{Announcer, AnnouncerConfig, Holder, NodeKey, Priority, Report, Request, TICK};
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::table::{ChainSpec, Table};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
+use weft_nftables::expr::Rule;
+use weft_nftables::table::{ChainSpec, Table};
 use weft_proto::Family;
 use weft_proto::names::format_mac;
 

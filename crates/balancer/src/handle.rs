@@ -23,7 +23,7 @@ use weft_kube::problem_events::publish_problems;
 use weft_kube::protected::Protected;
 use weft_layer2::{Announcer, AnnouncerConfig, NodeKey, TICK};
 use weft_mesh::MeshHandle;
-use weft_netlink::nft::table::Table;
+use weft_nftables::table::Table;
 use weft_overlay::addresses::OverlayAddresses;
 use weft_proto::Family;
 use weft_proto::api::Condition;

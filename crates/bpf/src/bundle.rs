@@ -4,8 +4,7 @@
 //! loader stops without an error at an optional part that it does not know, so new part types must
 //! be optional and come last.
 
-use weft_netlink::codec::Writer;
-use weft_netlink::nft::expr::ifname;
+use weft_netlink::codec::{Writer, ifname};
 
 /// Attribute type for an eBPF map in a [`Bundle`]. The payload is `union bpf_attr` up to and
 /// including `map_name`.

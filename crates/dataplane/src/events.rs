@@ -7,10 +7,10 @@ use super::facts::is_weft_device;
 use crate::foreign::forward_chains;
 use crate::foreign::weft_tables::WeftTable;
 use weft_netlink::codec::{attr, attr_u32, text, u16_at, u32_at};
-use weft_netlink::nft::batch::is_for_table;
 use weft_netlink::route::Route;
 use weft_netlink::socket_filter::STATIC_STATES;
 use weft_netlink::uapi::*;
+use weft_nftables::batch::is_for_table;
 
 /// Returns true if an nftables event concerns weft's table, a table of another version of weft, or
 /// foreign chains that may drop pod traffic.

@@ -51,7 +51,7 @@ pub(crate) fn explicit_node_addresses(
     observed: &Observed,
     overlay: &[IpAddr],
 ) -> Option<Vec<IpNet>> {
-    if !observed.links.contains_key(IPVS_DEVICE) && !weft_netlink::nft::fib::is_missing() {
+    if !observed.links.contains_key(IPVS_DEVICE) && !weft_nftables::fib::is_missing() {
         return None;
     }
     let host = node_addrs(&observed.host).filter(|(_, _, global)| *global);

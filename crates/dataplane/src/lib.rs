@@ -111,7 +111,7 @@ pub struct DataplaneConfig {
     /// Whether the flow history reads all pods' DNS responses, which keeps them on the slow path.
     pub observes_dns: bool,
     /// How the rules for `first_packet` queue packets. The data plane detects this itself.
-    pub handover_queue: Option<weft_netlink::nft::queue::QueueExpression>,
+    pub handover_queue: Option<weft_nftables::expr::queue::QueueExpression>,
     /// Uses lightweight tunnels (`CONFIG_LWTUNNEL`) if the kernel supports them.
     pub lightweight: bool,
     /// Masquerades traffic that leaves the pod CIDR.

@@ -13,12 +13,12 @@ use nix::poll::{PollFd, PollFlags};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::sync::Semaphore;
 use weft_netlink::codec::messages;
-use weft_netlink::nft::batch::{Batch, write_chain};
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::types::Hook;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread::poll;
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{Batch, write_chain};
+use weft_nftables::expr::Rule;
+use weft_nftables::types::Hook;
 
 use crate::Diagnostics;
 

@@ -12,11 +12,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use weft_netlink::codec::{be16, ip};
-use weft_netlink::nft::arp::ARP_HEADER;
-use weft_netlink::nft::expr::octets;
+use weft_netlink::codec::{be16, ip, octets};
 use weft_netlink::route::Mac;
 use weft_netlink::uapi::*;
+use weft_nftables::expr::arp::ARP_HEADER;
 use weft_proto::checksum::checksum;
 use weft_proto::names::fnv64;
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_netlink::nft::expr::octets;
+use weft_netlink::codec::octets;
 use weft_netlink::route::Mac;
 use weft_proto::names::fnv64;
 

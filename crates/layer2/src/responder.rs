@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-use weft_netlink::codec::{ip, u32_at};
-use weft_netlink::nft::expr::{REG, Rule, octets};
-use weft_netlink::nft::ndp::Advertisement;
-use weft_netlink::nft::table::{ChainSpec, Element, SetSpec, Table};
-use weft_netlink::nft::types::{IFINDEX, IPV4, IPV6};
+use weft_netlink::codec::{ip, octets, u32_at};
 use weft_netlink::route::proxy_neighbor;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::ndp::Advertisement;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::table::{ChainSpec, Element, SetSpec, Table};
+use weft_nftables::types::{IFINDEX, IPV4, IPV6};
 
 use crate::interfaces::Interface;
 

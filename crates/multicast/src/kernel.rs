@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use weft_netlink::events::{Events, Source};
-use weft_netlink::nft::batch::is_for_table;
-use weft_netlink::nft::table::{Element, Table};
 use weft_netlink::socket::NetlinkError;
+use weft_nftables::batch::is_for_table;
+use weft_nftables::table::{Element, Table};
 use weft_proto::Family;
 
 use crate::plan::{LocalPod, Plan};

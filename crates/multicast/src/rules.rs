@@ -12,10 +12,11 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_netlink::nft::expr::{REG, Rule, ifname, octets};
-use weft_netlink::nft::table::{ChainSpec, Element, SetSpec, Table};
-use weft_netlink::nft::types::{CLASSID, IFNAME, IPV4, IPV6, PORT};
+use weft_netlink::codec::{ifname, octets};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::table::{ChainSpec, Element, SetSpec, Table};
+use weft_nftables::types::{CLASSID, IFNAME, IPV4, IPV6, PORT};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP, RELAY_MARK, VXLAN};
 

@@ -201,6 +201,29 @@ pub fn ip(bytes: &[u8]) -> Option<IpAddr> {
     }
 }
 
+/// Returns an interface name padded with zeros to 16 bytes, as it appears in a register.
+pub fn ifname(name: &str) -> [u8; 16] {
+    let mut out = [0; 16];
+    for (to, from) in out.iter_mut().take(15).zip(name.bytes()) {
+        *to = from;
+    }
+    out
+}
+
+/// Returns an address in network byte order.
+pub fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(v4) => v4.octets().to_vec(),
+        IpAddr::V6(v6) => v6.octets().to_vec(),
+    }
+}
+
+/// Writes `struct nfgenmsg`.
+pub fn nfgen_header(w: &mut Writer, family: u8, resource: u16) {
+    w.raw(&[family, 0]);
+    w.raw(&resource.to_be_bytes());
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

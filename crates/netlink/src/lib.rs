@@ -1,6 +1,6 @@
 //! The kernel's netlink interface: constants ([`uapi`]), messages ([`codec`]), requests
 //! ([`request`], [`socket`], [`dump_retry`]), notifications ([`events`]), links, routes and related
-//! objects ([`route`]), nftables ([`nft`]), conntrack entries ([`conntrack`]), kernel parameters
+//! objects ([`route`]), conntrack entries ([`conntrack`]), kernel parameters
 //! ([`devconf`], [`sysctl`]), and helpers for threads that own netlink sockets ([`thread`]).
 
 pub mod bypass;
@@ -11,7 +11,6 @@ pub mod dump_retry;
 pub mod events;
 pub mod generic;
 pub mod nflog;
-pub mod nft;
 pub mod packet_socket;
 pub mod queue;
 pub mod request;

@@ -6,8 +6,7 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::libc::MSG_DONTWAIT;
 
-use crate::codec::{Writer, messages};
-use crate::nft::batch::nfgen_header;
+use crate::codec::{Writer, messages, nfgen_header};
 use crate::socket::{NetlinkError, NetlinkSocket};
 use crate::uapi::*;
 

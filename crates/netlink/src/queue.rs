@@ -7,8 +7,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_DONTWAIT;
 
-use crate::codec::{Writer, attr, be32, messages};
-use crate::nft::batch::nfgen_header;
+use crate::codec::{Writer, attr, be32, messages, nfgen_header};
 use crate::socket::{NetlinkError, NetlinkSocket, raise_receive_buffer};
 use crate::uapi::*;
 

@@ -196,6 +196,17 @@ impl NetlinkSocket {
         self.exchange_one(&Request::new(kind, body).dump(), &mut each)
     }
 
+    /// Dumps nftables objects with the `NFT_MSG_*` request `message`. `each` gets the type and
+    /// payload of every reply.
+    pub fn dump_nft(
+        &mut self,
+        message: u8,
+        body: impl Fn(&mut Writer),
+        each: impl FnMut(u16, &[u8]),
+    ) -> Result<(), NetlinkError> {
+        self.dump(nfnl_msg_type(NFNL_SUBSYS_NFTABLES, message), body, each)
+    }
+
     /// Sends a request and waits until it is done.
     pub fn run(&mut self, request: &Request) -> Result<(), NetlinkError> {
         self.for_each(request, |_| {})

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
     use crate::nft::LOG_GROUP;
     use weft_netlink::codec::Writer;
-    use weft_netlink::nft::batch::nfgen_header;
+    use weft_netlink::codec::nfgen_header;
 
     fn message(prefix: &str, packet: &[u8]) -> Vec<u8> {
         let mut w = Writer::default();

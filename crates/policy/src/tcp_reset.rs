@@ -21,12 +21,12 @@ use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
 };
 use weft_netlink::conntrack::Tuple;
-use weft_netlink::nft::batch::Batch;
-use weft_netlink::nft::expr::{REG, Rule};
-use weft_netlink::nft::tuple::source_port_priority;
-use weft_netlink::nft::types::Hook;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::Batch;
+use weft_nftables::expr::tuple::source_port_priority;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::types::Hook;
 use weft_proto::Family;
 
 use crate::nft::elements::{name, tuple_key, tuple_set};

@@ -15,9 +15,9 @@ use weft_kube::proxy::NodePortSettings;
 use weft_kube::watch::Update;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::events::{Events, Source};
-use weft_netlink::nft::batch::is_for_table;
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::thread::debounce_delay;
+use weft_nftables::batch::is_for_table;
 
 use crate::compile::LocalNode;
 use crate::connections::Connections;

@@ -12,9 +12,9 @@ use weft_netlink::bypass::Bypass;
 use weft_netlink::codec::attr;
 use weft_netlink::conntrack::uapi::{IPS_DST_NAT, IPS_SEEN_REPLY};
 use weft_netlink::conntrack::{self, Entry, Filter};
-use weft_netlink::nft::batch::{for_each_element, ignore_enoent};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{for_each_element, ignore_enoent};
 use weft_proto::Family;
 
 use crate::model::{CompiledService, Frontend, ServicePort};

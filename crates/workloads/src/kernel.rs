@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use weft_netlink::codec::{be16, ip};
-use weft_netlink::nft::expr::{REG, Rule};
-use weft_netlink::nft::table::{ChainSpec, SetSpec, Table};
-use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::table::{ChainSpec, SetSpec, Table};
+use weft_nftables::types::{IPV4, IPV6, PORT, PROTO};
 use weft_policy::nflog::protocol_name;
 use weft_policy::state::Protocol;
 use weft_proto::Family;

@@ -5,9 +5,9 @@
 
 use ipnet::IpNet;
 use weft_dataplane::NO_EGRESS_IP_PRIORITY;
-use weft_netlink::nft::expr::{REG, Rule};
-use weft_netlink::nft::table::{ChainSpec, Table};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::table::{ChainSpec, Table};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP};
 

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use weft_layer2::NodeKey;
 use weft_netlink::codec::ip;
-use weft_netlink::nft::table::Table;
 use weft_netlink::socket::NetlinkError;
+use weft_nftables::table::Table;
 use weft_proto::Family;
 
 use super::TABLE;

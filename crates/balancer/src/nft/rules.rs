@@ -21,10 +21,11 @@ use std::ops::Range;
 
 use ipnet::IpNet;
 use weft_layer2::NodeKey;
+use weft_netlink::codec::octets;
 use weft_netlink::conntrack::uapi::IPS_NAT_MASK;
-use weft_netlink::nft::expr::{REG, Rule, octets};
-use weft_netlink::nft::table::{ChainSpec, Table};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::table::{ChainSpec, Table};
 use weft_proto::Family;
 use weft_proto::names::{POD_GROUP, RELAY_MARK, VXLAN};
 

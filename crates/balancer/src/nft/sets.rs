@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_layer2::NodeKey;
-use weft_netlink::nft::expr::{ifname, octets};
-use weft_netlink::nft::table::{Element, SetSpec};
-use weft_netlink::nft::types::{CLASSID, IFNAME, IPV4, IPV6, MARK, PORT, PROTO};
+use weft_netlink::codec::{ifname, octets};
+use weft_nftables::table::{Element, SetSpec};
+use weft_nftables::types::{CLASSID, IFNAME, IPV4, IPV6, MARK, PORT, PROTO};
 use weft_proto::Family;
 
 use crate::plan::Context;

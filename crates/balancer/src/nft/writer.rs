@@ -8,9 +8,9 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_layer2::NodeKey;
 use weft_netlink::conntrack::{self, Filter};
 use weft_netlink::events::{Events, Source};
-use weft_netlink::nft::batch::is_for_table;
-use weft_netlink::nft::table::{Element, Table};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_nftables::batch::is_for_table;
+use weft_nftables::table::{Element, Table};
 use weft_proto::Family;
 
 use super::rules::{RuleBuilder, RuleInputs};

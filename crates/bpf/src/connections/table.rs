@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
-use weft_netlink::nft::expr::octets;
+use weft_netlink::codec::octets;
 use weft_proto::Family;
 
 use super::connection::*;

@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 use weft_bpf::layout;
 use weft_host::linux;
 use weft_host::rate_limit::LogDedup;
-use weft_netlink::nft::queue::QueueExpression;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_nftables::expr::queue::QueueExpression;
 use weft_proto::names::VXLAN;
 
 use self::attach::{Change, Side, TcState};

@@ -7,8 +7,9 @@ use weft_proto::names::POD_GROUP;
 
 use super::spec::{AddRule, ElementKey};
 use crate::intent::PodIntent;
-use weft_netlink::nft::expr::{REG, Rule, ifname, octets};
+use weft_netlink::codec::{ifname, octets};
 use weft_netlink::uapi::NF_DROP;
+use weft_nftables::expr::{REG, Rule};
 
 /// Adds the anti-spoofing rules. No earlier rule in `guard` may accept packets from pods.
 pub(crate) fn add_rules(add: &mut AddRule<'_>) {

@@ -9,9 +9,9 @@ use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::spec::{AddRule, net};
 use crate::DataplaneConfig;
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::nat::PortSelection;
 use weft_netlink::uapi::{IPPROTO_UDP, NF_DROP, NFT_JUMP, NFT_RETURN};
+use weft_nftables::expr::Rule;
+use weft_nftables::expr::nat::PortSelection;
 
 /// Chain that drops invalid egress packets. It exists only if some destinations are exempt from
 /// masquerading.

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_netlink::nft::expr::{REG, Rule, ifname, octets};
-use weft_netlink::nft::types::{IFNAME, IPV4, IPV6, PORT, PROTO, concat};
+use weft_netlink::codec::{ifname, octets};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::types::{IFNAME, IPV4, IPV6, PORT, PROTO, concat};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP};
 

@@ -8,10 +8,10 @@
 //! Connections with NAT stay on the slow path. Conntrack does not accept a RST after packets that it
 //! has not seen, so the next connection from the same port would inherit the old service endpoint.
 
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::fib;
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::{NFPROTO_INET, NFT_JUMP, NFT_RETURN};
+use weft_nftables::expr::Rule;
+use weft_nftables::fib;
 use weft_proto::names::BRIDGE;
 
 use super::spec::AddRule;

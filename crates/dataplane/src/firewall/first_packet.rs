@@ -2,11 +2,11 @@
 //! paths, and queue the packets that wait for a conntrack entry.
 
 use weft_bpf::connections::Signal;
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::fib;
-use weft_netlink::nft::queue::QueueExpression;
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::*;
+use weft_nftables::expr::Rule;
+use weft_nftables::expr::queue::QueueExpression;
+use weft_nftables::fib;
 use weft_proto::names::BRIDGE;
 
 use super::fast_path::LEARN_PRIORITY;

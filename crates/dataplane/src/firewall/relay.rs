@@ -4,9 +4,9 @@
 //! No packet is relayed twice, so there can be no loop even if the nodes' views are inconsistent.
 //! Relaying needs neither coordination between the nodes nor a running agent.
 
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::fib;
 use weft_netlink::uapi::{IPPROTO_UDP, NF_ACCEPT, NF_DROP, NFT_GOTO};
+use weft_nftables::expr::Rule;
+use weft_nftables::fib;
 use weft_proto::names::{RELAY_MARK, RELAY_VNI, VXLAN};
 
 use super::spec::AddRule;

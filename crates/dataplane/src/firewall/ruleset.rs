@@ -16,11 +16,11 @@ use crate::DataplaneConfig;
 use crate::desired::condition;
 use crate::firewall::{anti_spoofing, egress, fast_path, first_packet, relay, traffic};
 use crate::intent::{Intent, PodIntent};
-use weft_netlink::codec::ip;
-use weft_netlink::nft::expr::{REG, Rule, octets};
-use weft_netlink::nft::nat::PortSelection;
-use weft_netlink::nft::types::{Chain, Hook, SetType};
+use weft_netlink::codec::{ip, octets};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::nat::PortSelection;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::types::{Chain, Hook, SetType};
 use weft_proto::settings::EncryptionMode;
 
 /// Priority that runs before defragmentation (-400). Otherwise a pod could send fragments with

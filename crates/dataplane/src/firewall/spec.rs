@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_netlink::nft::batch;
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::types::{Chain, IPV4, IPV6, PORT, PROTO, SetType, concat};
+use weft_nftables::batch;
+use weft_nftables::expr::Rule;
+use weft_nftables::types::{Chain, IPV4, IPV6, PORT, PROTO, SetType, concat};
 
 /// An nftables rule.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::{attr, ip};
-use weft_netlink::nft::batch::for_each_element;
-use weft_netlink::nft::expr::{REG, Rule};
-use weft_netlink::nft::types::{IPV4, IPV6};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::IPPROTO_UDP;
+use weft_nftables::batch::for_each_element;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::types::{IPV4, IPV6};
 use weft_proto::Family;
 use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY, RELAY_MARK};
 

@@ -5,14 +5,14 @@ use weft_proto::names::NFT_TABLE;
 use super::spec::{ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
 use super::{egress_guard, traffic};
 use weft_netlink::codec::{Writer, attr, be32, text};
-use weft_netlink::nft::batch::{
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
+use weft_nftables::batch::{
     Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
     read_chains, write_chain, write_table_query,
 };
-use weft_netlink::nft::fib;
-use weft_netlink::nft::types::{IFNAME, SetType};
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::*;
+use weft_nftables::fib;
+use weft_nftables::types::{IFNAME, SetType};
 
 /// The flags of a set whose elements expire, and can be added by rules.
 const DYNAMIC_SET_FLAGS: u32 = NFT_SET_TIMEOUT | NFT_SET_EVAL;

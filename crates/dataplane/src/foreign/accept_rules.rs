@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use weft_netlink::nft::expr::Rule;
 use weft_netlink::uapi::{
     NF_ACCEPT, NF_DROP, NFT_RETURN, XT_CONNTRACK_STATE_DNAT, XT_CONNTRACK_STATE_SNAT,
 };
+use weft_nftables::expr::Rule;
 use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ};
 
 use crate::firewall::spec::RuleSpec;

@@ -10,10 +10,10 @@ use weft_proto::api::{Condition, Reason};
 use crate::desired::condition;
 use crate::foreign::forward_chains::{cmp_value, expressions};
 use crate::foreign::iptables_legacy;
-use weft_netlink::codec::{Writer, attr, be32};
-use weft_netlink::nft::batch::{ignore_enoent, nfgen_header};
+use weft_netlink::codec::{Writer, attr, be32, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{NFT_MSG_GETRULE, NFT_PAYLOAD_NETWORK_HEADER};
+use weft_nftables::batch::ignore_enoent;
 
 /// The iptables tables and chains in which other CNI plugins may affect weft's pods: the
 /// masquerading chains of flannel and Weave Net, and kube-router's policy chain.
@@ -149,7 +149,7 @@ fn chain_condition(tool: &str, chain: &str) -> Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use weft_netlink::nft::expr::Rule;
+    use weft_nftables::expr::Rule;
 
     #[test]
     fn protocols_and_ports_are_not_mistaken_for_addresses() {

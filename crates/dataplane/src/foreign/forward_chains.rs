@@ -21,13 +21,13 @@ use super::accept_rules::{
 use super::docker::{self, Bridges, OutputRule, Target};
 use crate::desired::condition;
 use crate::firewall::spec::RuleSpec;
-use weft_netlink::codec::{Writer, attr, attrs, be32, be64, text};
-use weft_netlink::nft::batch::{
-    Batch, attrs_for_table, encode_comment, ignore_enoent, nfgen_header, parse_chain,
-    parse_comment, rule_fingerprint, write_chain,
-};
+use weft_netlink::codec::{Writer, attr, attrs, be32, be64, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{
+    Batch, attrs_for_table, encode_comment, ignore_enoent, parse_chain, parse_comment,
+    rule_fingerprint, write_chain,
+};
 
 /// The table in which iptables-nft stores the rules of `iptables -A FORWARD`.
 const IPTABLES_TABLE: &str = "filter";
@@ -524,7 +524,7 @@ pub fn allowed_ranges(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
 }
 
 fn refers_to_range(value: &[u8], range: &IpNet) -> bool {
-    let octets = weft_netlink::nft::expr::octets(range.network());
+    let octets = weft_netlink::codec::octets(range.network());
     let min_len = usize::from(range.prefix_len()).div_ceil(8).max(1);
     // A rule for `weft*` compares only the prefix. A rule for a single interface also compares the
     // terminator; that interface may be the bridge, which has no pods.
@@ -579,7 +579,7 @@ fn fix_commands(family: &str, table: &str, chain: &str, docker: &Bridges) -> Str
 
 #[cfg(test)]
 mod tests {
-    use weft_netlink::nft::expr::Rule;
+    use weft_nftables::expr::Rule;
 
     use std::time::{Duration, Instant};
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_netlink::codec::{Writer, attr, attrs, be32, ip, text};
-use weft_netlink::nft::batch::{ignore_enoent, nfgen_header};
+use weft_netlink::codec::{Writer, attr, attrs, be32, ip, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::ignore_enoent;
 use weft_proto::Family;
 use weft_proto::names::{DNS_QUEUE, NFT_TABLE, is_host_ifname};
 

@@ -4,10 +4,10 @@
 //! them. The agent only reports them, because they may still serve traffic.
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_netlink::codec::{attr, be32, text};
-use weft_netlink::nft::batch::{Batch, nfgen_header};
+use weft_netlink::codec::{attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::Batch;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::NFT_TABLE;
 

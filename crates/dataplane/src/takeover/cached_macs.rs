@@ -16,13 +16,13 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_proto::attachment::Alias;
 
 use crate::model::Mac;
-use weft_netlink::codec::{Writer, attr, be32, text};
-use weft_netlink::nft::batch::{Batch, attrs_for_table, ignore_enoent, nfgen_header};
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::fib::supports_rule;
-use weft_netlink::nft::ndp::Advertisement;
+use weft_netlink::codec::{Writer, attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{Batch, attrs_for_table, ignore_enoent};
+use weft_nftables::expr::Rule;
+use weft_nftables::expr::ndp::Advertisement;
+use weft_nftables::fib::supports_rule;
 
 /// weft's table in the `netdev` family, whose chains are attached to devices.
 const TABLE: &str = "weft-adopted";

@@ -4,8 +4,8 @@
 //! Changing the comment of its FORWARD rule affects no packet, but a running flanneld then adds
 //! the original rule again. This also works where flanneld has no pod, as in k3s.
 
-use weft_netlink::nft::batch::Batch;
 use weft_netlink::socket::NetlinkError;
+use weft_nftables::batch::Batch;
 use weft_proto::Family;
 
 use super::open_netfilter;

@@ -11,11 +11,11 @@ use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::conntrack::uapi::{IP_CT_TCP_FLAG_BE_LIBERAL, IPS_SRC_NAT};
 use weft_netlink::conntrack::{self, Entry, Filter};
-use weft_netlink::nft::batch::{Batch, write_chain};
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::nft::types::Hook;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{Batch, write_chain};
+use weft_nftables::expr::Rule;
+use weft_nftables::types::Hook;
 use weft_proto::Family;
 
 /// Recreates the conntrack entries of SNATed connections to these addresses, so that they are no

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_netlink::nft::batch::{Batch, encode_comment, write_chain};
-use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{Batch, encode_comment, write_chain};
+use weft_nftables::expr::Rule;
 use weft_proto::Family;
 
 use super::stored_rule::{StoredRule, list_rules};

@@ -15,9 +15,9 @@ use crate::netlink::{open_kernel, run_off_runtime};
 use crate::observe;
 use weft_netlink::codec::{Writer, ip, u16_at};
 use weft_netlink::generic;
-use weft_netlink::nft::ndp::Advertisement;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::ndp::Advertisement;
 
 /// The Open vSwitch datapath behind Weave Net's bridge, if its fast datapath is in use.
 const DATAPATH: &str = "datapath";

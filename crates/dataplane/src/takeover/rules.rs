@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use crate::foreign::forward_chains::{cmp_value, expressions};
-use weft_netlink::codec::{Writer, attr, text};
-use weft_netlink::nft::batch::{Batch, attrs_for_table, ignore_enoent, nfgen_header};
+use weft_netlink::codec::{Writer, attr, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{Batch, attrs_for_table, ignore_enoent};
 
 /// Name prefix of the `portmap` plugin's per-pod chains.
 const POD_CHAIN_PREFIX: &str = "CNI-DN-";

@@ -1,10 +1,10 @@
 //! Reads another program's nftables rules as raw attributes, so that they can be moved or
 //! rewritten without being understood.
 
-use weft_netlink::codec::{Writer, attr, text};
-use weft_netlink::nft::batch::{Batch, attrs_for_table, ignore_enoent, nfgen_header};
+use weft_netlink::codec::{Writer, attr, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{Batch, attrs_for_table, ignore_enoent};
 
 use crate::foreign::forward_chains::expressions;
 
@@ -61,7 +61,7 @@ impl StoredRule {
 
     /// Returns the comment of a rule that nft wrote.
     pub(super) fn comment(&self) -> Option<String> {
-        weft_netlink::nft::batch::parse_comment(&self.userdata)
+        weft_nftables::batch::parse_comment(&self.userdata)
     }
 
     /// Returns the chain that the rule jumps to.

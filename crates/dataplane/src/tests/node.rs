@@ -12,9 +12,9 @@ use weft_proto::names::NFT_TABLE;
 use super::ns::{apply_intent, attach, pod, stop, web_port, wire};
 use crate::intent::{Intent, PeerIntent};
 use crate::{DataplaneConfig, cleanup, overlaps};
-use weft_netlink::nft::batch::Batch;
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::{NFT_MSG_DELTABLE, NFT_MSG_NEWTABLE, NFT_TABLE_F_OWNER, NLM_F_CREATE};
+use weft_nftables::batch::Batch;
 use weft_testkit::{Ns, block_on, eventually};
 
 pub(crate) fn intent() -> Intent {

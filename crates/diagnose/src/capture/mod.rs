@@ -16,11 +16,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use weft_host::lock;
 use weft_host::text::hex;
-use weft_netlink::codec::{Writer, attr, be32, text};
-use weft_netlink::nft::batch::nfgen_header;
-use weft_netlink::nft::expr::Rule;
+use weft_netlink::codec::{Writer, attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::Rule;
 use weft_proto::Family;
 
 use crate::tap::{self, HookPoint, Table};

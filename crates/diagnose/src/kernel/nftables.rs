@@ -3,10 +3,10 @@
 
 use nix::libc::NETLINK_NETFILTER;
 use weft_host::text::hex;
-use weft_netlink::codec::{attr, attrs, be32, be64, ip, text};
-use weft_netlink::nft::batch::{self, nfgen_header, parse_comment};
+use weft_netlink::codec::{attr, attrs, be32, be64, ip, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFT_MSG_GETSET};
+use weft_nftables::batch::{self, parse_comment};
 use weft_proto::names::NFT_TABLE;
 
 use super::Lines;
@@ -199,8 +199,8 @@ pub(crate) fn dump(
 #[cfg(test)]
 mod tests {
     use weft_netlink::codec::Writer;
-    use weft_netlink::nft::expr::Rule;
     use weft_netlink::uapi::NFT_JUMP;
+    use weft_nftables::expr::Rule;
 
     use super::*;
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use weft_netlink::codec::{attr, be16, be32, be64, ip, text};
-use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
+use weft_nftables::expr::Rule;
 use weft_proto::Family;
 
 use super::{Flow, Step};

@@ -5,8 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_netlink::codec::ip;
-use weft_netlink::nft::expr::octets;
+use weft_netlink::codec::{ip, octets};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::Family;
 

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_netlink::nft::expr::{REG, Rule, octets};
-use weft_netlink::nft::fib::supports_rule;
-use weft_netlink::nft::queue::QueueExpression;
-use weft_netlink::nft::table::{ChainSpec, Element, SetSpec, Table};
-use weft_netlink::nft::types::{CLASSID, IPV4, IPV6};
+use weft_netlink::codec::octets;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::expr::queue::QueueExpression;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::fib::supports_rule;
+use weft_nftables::table::{ChainSpec, Element, SetSpec, Table};
+use weft_nftables::types::{CLASSID, IPV4, IPV6};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, DNS_QUEUE, VXLAN};
 

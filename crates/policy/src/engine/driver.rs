@@ -39,9 +39,9 @@ use weft_host::rate_limit::{LogDedup, LogSampler};
 use weft_netlink::bypass::Bypass;
 use weft_netlink::events::{Events, Source};
 use weft_netlink::nflog::NflogReader;
-use weft_netlink::nft::batch::is_for_table;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread;
+use weft_nftables::batch::is_for_table;
 
 /// Interval between checks of the nftables generation, which changes when any table changes.
 const GENERATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -30,9 +30,9 @@ use super::ended_flows::drop_replies;
 use super::model::{BASE_CHAINS, ChainSpec, Desired};
 use super::one_way_flows;
 use crate::state::Slot;
-use weft_netlink::nft::expr::{REG, Rule};
-use weft_netlink::nft::types::Hook;
 use weft_netlink::uapi::*;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::types::Hook;
 
 /// Priority of the input chain: after IPVS (priorities 98 and 99), which redirects packets for a
 /// Service address to a pod. A packet for a server on this node has that server's address by then.

@@ -1,6 +1,6 @@
 //! Rules that send a packet to the chain of its local pod.
 
-use weft_netlink::nft::expr::{REG, Rule};
+use weft_nftables::expr::{REG, Rule};
 use weft_proto::Family;
 
 use super::elements::{hairpin_set_name, map_name};

@@ -7,9 +7,9 @@ use weft_proto::Family;
 
 use super::model::{Key, Shape};
 use crate::state::{ChainId, Direction, Element, Protocol, SetId, SetKind, Slot};
-use weft_netlink::nft::expr::octets;
-use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO, concat};
+use weft_netlink::codec::octets;
 use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT};
+use weft_nftables::types::{IPV4, IPV6, PORT, PROTO, concat};
 
 /// Maximum number of ports with their own counter of denied packets. The rest are counted together.
 pub(crate) const MAX_COUNTED_PORTS: u32 = 256;

@@ -5,8 +5,8 @@
 //! goes into a set first, and packets with that tuple cannot start a flow. If policy allows the
 //! client again, its next packet creates an entry, and replies are accepted before this check.
 
-use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::uapi::{NF_DROP, NFT_SET_EVAL, NFT_SET_TIMEOUT};
+use weft_nftables::expr::{REG, Rule};
 use weft_proto::Family;
 
 use super::elements::{name, tuple_key, tuple_set};

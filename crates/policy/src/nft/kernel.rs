@@ -6,14 +6,14 @@ use std::sync::Once;
 use super::TABLE;
 use super::layout::reset_rule;
 use super::model::{ChainSpec, Edit, Elements, Key, Observed, Set, Shape};
-use weft_netlink::codec::{Writer, attr, be32, be64, text};
-use weft_netlink::nft::batch::{
-    Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
-    nfgen_header, read_chains, rule_fingerprint, write_chain, write_table_query,
-};
-use weft_netlink::nft::expr::Rule;
+use weft_netlink::codec::{Writer, attr, be32, be64, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{
+    Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
+    read_chains, rule_fingerprint, write_chain, write_table_query,
+};
+use weft_nftables::expr::Rule;
 
 /// The bits of `NFTA_SET_FLAGS` that are compared. The kernel may report others that were not
 /// requested.

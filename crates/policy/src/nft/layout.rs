@@ -34,8 +34,8 @@ use crate::state::{
     Action, Chain, ChainId, Direction, PORT_SET_THRESHOLD, Peers, PolicyState, Ports, Protocol,
     SetId, SetKind, Slot, Subject,
 };
-use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::uapi::{NF_ACCEPT, NF_DROP, NFT_GOTO, NFT_JUMP, NFT_RETURN};
+use weft_nftables::expr::{REG, Rule};
 
 /// Name of the set that counts denied packets by protocol and port.
 pub(crate) const DENIED_PORTS_SET: &str = "refused-by-port";

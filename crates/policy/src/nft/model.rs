@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_netlink::nft::batch::rule_fingerprint;
-use weft_netlink::nft::types::{Chain, Hook};
 use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL};
+use weft_nftables::batch::rule_fingerprint;
+use weft_nftables::types::{Chain, Hook};
 
 /// Names of the base chains.
 pub(crate) const BASE_CHAINS: [&str; 3] = ["forward", "output", "input"];

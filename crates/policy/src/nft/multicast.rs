@@ -4,8 +4,8 @@
 //! The copies are untracked, and pass the output hook. Their destination is the group, and their
 //! next hop is the receiver.
 
-use weft_netlink::nft::expr::{REG, Rule};
 use weft_netlink::uapi::NF_INET_LOCAL_OUT;
+use weft_nftables::expr::{REG, Rule};
 use weft_proto::Family;
 
 use super::base_chains::base_chain;

@@ -7,8 +7,8 @@
 //! Ingress rules always apply. A sender keeps its conntrack entry alive after the receiver is deleted,
 //! and the next pod with that address would inherit the flow.
 
-use weft_netlink::nft::expr::Rule;
 use weft_netlink::uapi::{NF_ACCEPT, NFT_RETURN};
+use weft_nftables::expr::Rule;
 use weft_proto::Family;
 
 use super::dispatch::{dispatch_rule, match_hairpin};

@@ -16,7 +16,7 @@ use crate::state::{
     Action, Chain, ChainId, Direction, Element, Peers, PolicyState, Ports, Protocol, SetId,
     SetKind, Slot, Subject,
 };
-use weft_netlink::nft::types::Hook;
+use weft_nftables::types::Hook;
 
 fn action() -> impl Strategy<Value = Action> {
     prop_oneof![Just(Action::Accept), Just(Action::Deny), Just(Action::Pass)]

@@ -2,10 +2,10 @@
 
 use weft_dataplane::foreign::forward_chains::jump_target;
 use weft_dataplane::foreign::iptables_legacy;
-use weft_netlink::codec::{Writer, attr, text};
-use weft_netlink::nft::batch::{Batch, attrs_for_table, ignore_enoent, nfgen_header, nft_msg_type};
+use weft_netlink::codec::{Writer, attr, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::{Batch, attrs_for_table, ignore_enoent, nft_msg_type};
 use weft_proto::Family;
 
 const NFTABLES_TABLE: &str = "kube-proxy";

@@ -17,10 +17,11 @@ use ipnet::IpNet;
 use weft_dataplane::{
     FIRST_REQUEST_PRIORITY, FIRST_UNPRIVILEGED_PORT, SELECTION_CHAIN_PRIORITY, longest_free_range,
 };
-use weft_netlink::nft::expr::{REG, Rule, octets};
-use weft_netlink::nft::nat::PortSelection;
-use weft_netlink::nft::types::Hook;
+use weft_netlink::codec::octets;
 use weft_netlink::uapi::*;
+use weft_nftables::expr::nat::PortSelection;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::types::Hook;
 use weft_proto::Family;
 use weft_proto::names::{KUBE_MARK_MASQ, POD_GROUP};
 

@@ -11,10 +11,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_netlink::codec::{Writer, be16, ip, u32_at};
-use weft_netlink::nft::expr::octets;
-use weft_netlink::nft::types::{CLASSID, IPV4, IPV6, MARK, PORT, PROTO, concat};
+use weft_netlink::codec::{Writer, be16, ip, octets, u32_at};
 use weft_netlink::uapi::*;
+use weft_nftables::types::{CLASSID, IPV4, IPV6, MARK, PORT, PROTO, concat};
 use weft_proto::Family;
 
 use crate::model::Frontend;

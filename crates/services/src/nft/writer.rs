@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::{Writer, attr, text};
-use weft_netlink::nft::batch::{
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
+use weft_nftables::batch::{
     Batch, ElementChunks, attrs_for_table, ignore_enoent, read_chains, write_chain,
     write_table_query,
 };
-use weft_netlink::nft::expr::Rule;
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::*;
+use weft_nftables::expr::Rule;
 
 use super::TABLE;
 use super::rules::{ENTRY_CHAIN, RuleBuilder, chain_of};

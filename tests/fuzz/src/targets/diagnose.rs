@@ -4,8 +4,8 @@
 use serde_json::{Value, json};
 use weft_diagnose::inspect;
 use weft_netlink::codec::{Writer, attr, attrs};
-use weft_netlink::nft::expr::Rule;
 use weft_netlink::uapi::NFT_JUMP;
+use weft_nftables::expr::Rule;
 
 fn texts(values: impl IntoIterator<Item = Value>) -> Vec<Vec<u8>> {
     values.into_iter().map(|value| value.to_string().into()).collect()

@@ -9,9 +9,9 @@ use weft_dataplane::foreign::policy_routing::rule::Rule;
 use weft_dataplane::foreign::{forward_chains, iptables_legacy};
 use weft_dataplane::{events, observe};
 use weft_netlink::codec::{Writer, attrs, messages};
-use weft_netlink::nft::batch::{encode_comment, parse_chain, parse_comment};
 use weft_netlink::route::{Neighbor, Route, TcObject};
 use weft_netlink::uapi::{NLM_F_ACK, NLMSG_HDRLEN};
+use weft_nftables::batch::{encode_comment, parse_chain, parse_comment};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 

@@ -9,8 +9,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use weft_host::linux;
-use weft_netlink::nft::queue::QueueExpression;
 use weft_netlink::socket::NetlinkSocket;
+use weft_nftables::expr::queue::QueueExpression;
 use weft_proto::names::BRIDGE;
 use weft_proto::settings::EncryptionMode;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_netlink::codec::ip;
-use weft_netlink::nft::types::{Chain, Hook};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_nftables::types::{Chain, Hook};
 
 use super::{CHAINS, HOST_PORT_CHAINS, add_host_port_rules, parse_host_port};
 use crate::firewall::spec::{ElementKey, Elements, RuleSpec, Ruleset};

@@ -8,8 +8,8 @@ use super::*;
 use crate::foreign::forward_chains::expressions;
 use crate::tests::ns::{pod, web_port};
 use weft_netlink::codec::{attr, be32};
-use weft_netlink::nft::fib::PRETENDED;
 use weft_netlink::socket::NetlinkSocket;
+use weft_nftables::fib::PRETENDED;
 use weft_testkit::Ns;
 
 fn rules(host_ports: bool, encryption: EncryptionMode) -> Ruleset {

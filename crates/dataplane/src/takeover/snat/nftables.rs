@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use weft_netlink::codec::{Writer, attr, be32, text};
-use weft_netlink::nft::batch::{ignore_enoent, nfgen_header};
+use weft_netlink::codec::{Writer, attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::batch::ignore_enoent;
 use weft_proto::Family;
 use weft_proto::names::NFT_TABLE;
 

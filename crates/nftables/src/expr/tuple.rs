@@ -2,8 +2,8 @@
 
 use weft_proto::Family;
 
-use super::expr::{REG, Rule};
-use crate::uapi::*;
+use super::{REG, Rule};
+use weft_netlink::uapi::*;
 
 const TCP_CHECKSUM_OFFSET: u32 = 16;
 /// Two bytes that mark an `SO_PRIORITY` as carrying a source port (see [`source_port_priority`]),

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::expr::{REG, Rule};
-use crate::uapi::*;
+use super::{REG, Rule};
+use weft_netlink::uapi::*;
 
 impl Rule {
     /// Loads a random number below `modulus` into `reg`.

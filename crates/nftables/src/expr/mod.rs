@@ -9,13 +9,23 @@
 //! matches, conntrack states, set lookups, ordered comparisons, other masks, and verdicts.
 #![allow(missing_docs, reason = "most items are named after the kernel's headers")]
 
-use std::net::IpAddr;
+pub mod arp;
+mod balance;
+mod ct;
+mod multicast;
+pub mod nat;
+pub mod ndp;
+pub mod queue;
+mod steer;
+pub mod trace;
+pub mod tunnel;
+pub mod tuple;
 
 use ipnet::IpNet;
+use weft_netlink::codec::{Writer, ifname, octets};
 use weft_proto::Family;
 
-use crate::codec::Writer;
-use crate::uapi::*;
+use weft_netlink::uapi::*;
 
 /// The register that expressions use unless they take one as an argument.
 pub const REG: u32 = NFT_REG32_00;
@@ -37,7 +47,7 @@ impl Rule {
         self.w.bytes().to_vec()
     }
 
-    pub(super) fn expr(mut self, name: &str, data: impl FnOnce(&mut Writer)) -> Self {
+    fn expr(mut self, name: &str, data: impl FnOnce(&mut Writer)) -> Self {
         self.w.nest(1, |w| {
             w.attr_str(1, name);
             w.nest(2, data);
@@ -45,7 +55,7 @@ impl Rule {
         self
     }
 
-    pub(super) fn meta(self, key: u32, reg: u32) -> Self {
+    fn meta(self, key: u32, reg: u32) -> Self {
         self.expr("meta", |w| {
             w.attr_be32(1, reg);
             w.attr_be32(2, key);
@@ -53,14 +63,14 @@ impl Rule {
     }
 
     /// Sets a field of the packet's metadata to the value in [`REG`].
-    pub(super) fn store_meta(self, key: u32) -> Self {
+    fn store_meta(self, key: u32) -> Self {
         self.expr("meta", |w| {
             w.attr_be32(2, key);
             w.attr_be32(3, REG);
         })
     }
 
-    pub(super) fn payload(self, base: u32, offset: u32, len: u32, reg: u32) -> Self {
+    fn payload(self, base: u32, offset: u32, len: u32, reg: u32) -> Self {
         self.expr("payload", |w| {
             w.attr_be32(1, reg);
             w.attr_be32(2, base);
@@ -70,24 +80,24 @@ impl Rule {
     }
 
     /// Loads `len` bytes of the network header into [`REG`].
-    pub(super) fn load_network(self, offset: u32, len: u32) -> Self {
+    fn load_network(self, offset: u32, len: u32) -> Self {
         self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, len, REG)
     }
 
     /// Loads `len` bytes of the transport header into [`REG`].
-    pub(super) fn load_transport(self, offset: u32, len: u32) -> Self {
+    fn load_transport(self, offset: u32, len: u32) -> Self {
         self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, len, REG)
     }
 
-    pub(super) fn equals(self, reg: u32, value: &[u8]) -> Self {
+    fn equals(self, reg: u32, value: &[u8]) -> Self {
         self.compare(reg, NFT_CMP_EQ, value)
     }
 
-    pub(super) fn differs(self, reg: u32, value: &[u8]) -> Self {
+    fn differs(self, reg: u32, value: &[u8]) -> Self {
         self.compare(reg, NFT_CMP_NEQ, value)
     }
 
-    pub(super) fn compare(self, reg: u32, op: u32, value: &[u8]) -> Self {
+    fn compare(self, reg: u32, op: u32, value: &[u8]) -> Self {
         self.expr("cmp", |w| {
             w.attr_be32(1, reg);
             w.attr_be32(2, op);
@@ -96,7 +106,7 @@ impl Rule {
     }
 
     /// Converts the loaded number, which is `bytes` long, from host to network byte order.
-    pub(super) fn network_order(self, bytes: u32) -> Self {
+    fn network_order(self, bytes: u32) -> Self {
         self.expr("byteorder", |w| {
             w.attr_be32(1, REG);
             w.attr_be32(2, REG);
@@ -324,12 +334,12 @@ impl Rule {
     }
 
     /// Matches if the source is a local address according to the kernel's routing table.
-    pub(super) fn fib_source_local(self) -> Self {
+    pub(crate) fn fib_source_local(self) -> Self {
         self.local_address(NFTA_FIB_F_SADDR)
     }
 
     /// Matches a packet that a local process has sent, which has a socket with an owning user.
-    pub(super) fn locally_generated(self) -> Self {
+    pub(crate) fn locally_generated(self) -> Self {
         // Any UID matches. Without a socket, evaluation of the rule stops before the comparison.
         self.meta(NFT_META_SKUID, REG).compare(REG, NFT_CMP_GTE, &[0; 4])
     }
@@ -348,7 +358,7 @@ impl Rule {
         .equals(REG, &u32::from(RTN_LOCAL).to_ne_bytes())
     }
 
-    pub(super) fn load_immediate(self, reg: u32, value: &[u8]) -> Self {
+    fn load_immediate(self, reg: u32, value: &[u8]) -> Self {
         self.expr("immediate", |w| {
             w.attr_be32(1, reg);
             w.nest(2, |w| w.attr(1, value));
@@ -531,20 +541,4 @@ fn write_limit(w: &mut Writer, per_second: u64, burst: u32) {
     w.attr(1, &per_second.to_be_bytes());
     w.attr(2, &1_u64.to_be_bytes());
     w.attr_be32(3, burst);
-}
-
-/// Returns an interface name padded with zeros to 16 bytes, as it appears in a register.
-pub fn ifname(name: &str) -> [u8; 16] {
-    let mut out = [0; 16];
-    for (to, from) in out.iter_mut().take(15).zip(name.bytes()) {
-        *to = from;
-    }
-    out
-}
-
-pub fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(v4) => v4.octets().to_vec(),
-        IpAddr::V6(v6) => v6.octets().to_vec(),
-    }
 }

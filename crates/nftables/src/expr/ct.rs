@@ -2,9 +2,9 @@
 
 use weft_proto::Family;
 
-use super::expr::{REG, Rule};
-use crate::conntrack::uapi::*;
-use crate::uapi::*;
+use super::{REG, Rule};
+use weft_netlink::conntrack::uapi::*;
+use weft_netlink::uapi::*;
 
 /// The conntrack status bits of entries that are offloaded, dying or templates, or that have a
 /// helper, sequence adjustment or a NAT clash.

@@ -17,7 +17,7 @@ pub struct Chain {
     /// Set for base chains. Their policy is always accept.
     pub hook: Option<Hook>,
     /// Fingerprints of the rules, in order (see
-    /// [`rule_fingerprint`](super::batch::rule_fingerprint)).
+    /// [`rule_fingerprint`](crate::batch::rule_fingerprint)).
     pub rules: Vec<String>,
 }
 

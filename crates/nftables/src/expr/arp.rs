@@ -1,7 +1,7 @@
 //! Expressions for Ethernet frames and ARP. They belong in a chain of the `netdev` family.
 
-use super::expr::{REG, Rule};
-use crate::uapi::*;
+use super::{REG, Rule};
+use weft_netlink::uapi::*;
 
 /// The start of an ARP message for IPv4 over Ethernet: both address types and their lengths.
 pub const ARP_HEADER: [u8; 6] = [0, 1, 8, 0, 6, 4];

@@ -1,7 +1,7 @@
 //! nftables tracing: the kernel reports every rule, in any table, that a traced packet matches.
 
-use super::expr::{REG, Rule};
-use crate::uapi::NFT_META_NFTRACE;
+use super::{REG, Rule};
+use weft_netlink::uapi::NFT_META_NFTRACE;
 
 impl Rule {
     /// Enables tracing for the packet (`meta nftrace set 1`).

@@ -6,8 +6,8 @@
 
 use weft_proto::Family;
 
-use super::expr::{REG, Rule};
-use crate::uapi::*;
+use super::{REG, Rule};
+use weft_netlink::uapi::*;
 
 // Headers of the link-layer address options: type, and length in units of eight bytes.
 const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];

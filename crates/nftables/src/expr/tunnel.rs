@@ -1,7 +1,7 @@
 //! Expressions for rules that handle tunnel packets.
 
-use super::expr::{REG, Rule};
-use crate::uapi::*;
+use super::{REG, Rule};
+use weft_netlink::uapi::*;
 
 impl Rule {
     /// Matches the VNI of a VXLAN packet. The rule must also match the protocol and port.
@@ -31,7 +31,7 @@ impl Rule {
     }
 
     /// Matches if the route to the destination uses an interface whose name starts with `prefix`.
-    /// Requires a kernel with [`fib`](super::fib).
+    /// Requires a kernel with [`fib`](crate::fib).
     pub fn routed_via(self, prefix: &str) -> Self {
         self.expr("fib", |w| {
             w.attr_be32(1, REG);

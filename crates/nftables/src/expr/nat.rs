@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use weft_proto::Family;
 
-use super::expr::{REG, Rule, octets};
-use crate::conntrack::uapi::IPS_DST_NAT;
-use crate::uapi::{NF_NAT_RANGE_PROTO_RANDOM_FULLY, NF_NAT_RANGE_PROTO_SPECIFIED};
+use super::{REG, Rule};
+use weft_netlink::codec::octets;
+use weft_netlink::conntrack::uapi::IPS_DST_NAT;
+use weft_netlink::uapi::{NF_NAT_RANGE_PROTO_RANDOM_FULLY, NF_NAT_RANGE_PROTO_SPECIFIED};
 
 /// How masquerading chooses the source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

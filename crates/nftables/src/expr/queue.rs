@@ -1,7 +1,7 @@
 //! The expressions that send a packet to a netfilter queue.
 
-use super::expr::Rule;
-use crate::uapi::NFT_QUEUE_FLAG_BYPASS;
+use super::Rule;
+use weft_netlink::uapi::NFT_QUEUE_FLAG_BYPASS;
 
 /// A way to queue packets. A kernel may have either one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use weft_proto::Family;
 
-use super::expr::{REG, Rule};
-use crate::uapi::*;
+use super::{REG, Rule};
+use weft_netlink::uapi::*;
 
 impl Rule {
     /// Loads the packet's tc priority into `reg`.

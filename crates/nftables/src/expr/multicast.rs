@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use weft_proto::Family;
 
-use super::expr::{REG, Rule, octets};
-use crate::uapi::*;
+use super::{REG, Rule};
+use weft_netlink::codec::octets;
+use weft_netlink::uapi::*;
 
 impl Rule {
     /// Matches a multicast destination. In an `inet` table, the rule must also match the family.

@@ -8,21 +8,19 @@ use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
-use super::batch::{
-    Batch, ElementChunks, attrs_for_table, ignore_enoent, nfgen_header, write_device_chain,
-};
-use super::expr::Rule;
-use super::types::{CLASSID, Hook, IFNAME, IPV6, concat};
-use crate::codec::{Writer, attr, attrs, be64, text};
-use crate::socket::{NetlinkError, NetlinkSocket};
-use crate::uapi::*;
+use crate::batch::{Batch, ElementChunks, attrs_for_table, ignore_enoent, write_device_chain};
+use crate::expr::Rule;
+use crate::types::{CLASSID, Hook, IFNAME, IPV6, concat};
+use weft_netlink::codec::{Writer, attr, attrs, be64, nfgen_header, text};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
 
 /// The definition of a set or map.
 #[derive(Debug, Clone)]
 pub struct SetSpec {
     /// The name, without a generation.
     pub name: &'static str,
-    /// The [data types](super::types) of the key's fields.
+    /// The [data types](crate::types) of the key's fields.
     pub key: Vec<u32>,
     /// The data types of the value's fields. Empty for a set.
     pub value: Vec<u32>,

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use weft_netlink::codec::{Writer, attr, attrs, be32, nfgen_header, text};
 use weft_proto::names::fnv64;
 
-use crate::codec::{Writer, attr, attrs, be32, text};
-use crate::nft::types::{Chain, Hook};
-use crate::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
-use crate::uapi::*;
+use crate::types::{Chain, Hook};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
+use weft_netlink::uapi::*;
 
 /// Size at which a list of set elements is split, because an attribute holds less than 64 KiB.
 const ELEMENT_CHUNK_BYTES: usize = 32 << 10;
@@ -16,25 +16,6 @@ const ELEMENT_CHUNK_BYTES: usize = 32 << 10;
 /// Returns the netlink message type for an `NFT_MSG_*` number.
 pub const fn nft_msg_type(message: u8) -> u16 {
     nfnl_msg_type(NFNL_SUBSYS_NFTABLES, message)
-}
-
-impl NetlinkSocket {
-    /// Dumps nftables objects with the `NFT_MSG_*` request `message`. `each` gets the type and
-    /// payload of every reply.
-    pub fn dump_nft(
-        &mut self,
-        message: u8,
-        body: impl Fn(&mut Writer),
-        each: impl FnMut(u16, &[u8]),
-    ) -> Result<(), NetlinkError> {
-        self.dump(nft_msg_type(message), body, each)
-    }
-}
-
-/// Writes `struct nfgenmsg`.
-pub fn nfgen_header(w: &mut Writer, family: u8, resource: u16) {
-    w.raw(&[family, 0]);
-    w.raw(&resource.to_be_bytes());
 }
 
 /// A transaction under construction. Either all of its messages take effect, or none.

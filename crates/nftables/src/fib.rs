@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::libc::{ENOENT, EOPNOTSUPP};
 
-use super::batch::{Batch, write_chain};
-use super::expr::Rule;
-use crate::socket::NetlinkSocket;
-use crate::uapi::*;
+use crate::batch::{Batch, write_chain};
+use crate::expr::Rule;
+use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::*;
 
 /// Name of the table that tests whether the kernel supports a rule. It is created and deleted
 /// within one transaction.
@@ -61,8 +61,8 @@ pub fn supports_rule(socket: &mut NetlinkSocket, family: u8, rule: Rule) -> bool
 mod tests {
     use netlink_sys::protocols::NETLINK_NETFILTER;
 
-    use super::super::expr::REG;
     use super::*;
+    use crate::expr::REG;
     use weft_testkit::Ns;
 
     #[test]
@@ -99,7 +99,7 @@ mod tests {
             let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
             let mut batch = Batch::new(&mut socket, "t");
             batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
-            let hook = crate::nft::types::Hook { kind: "filter".into(), hook: 4, priority: 0 };
+            let hook = crate::types::Hook { kind: "filter".into(), hook: 4, priority: 0 };
             batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, "c", Some(&hook)));
             batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
                 w.attr_str(2, "c");
