@@ -24,16 +24,6 @@ pub const VNI: u32 = 6784;
 /// VNI of packets that bypass a failing tunnel through a third node, while they travel to that
 /// relay node.
 pub const RELAY_VNI: u32 = 6785;
-/// Packet mark of relayed packets, which survives decapsulation and encapsulation. It shares no bit
-/// with the routing marks of kube-proxy, Calico, Cilium, Tailscale or the AWS VPC CNI plugin.
-pub const RELAY_MARK: u32 = 0x68;
-/// Socket priority of probes (`TC_PRIO_CONTROL`). It survives encapsulation, so rules can
-/// distinguish probes from other traffic. It also keeps a full local queue from being mistaken for
-/// a broken path.
-pub const PROBE_PRIORITY: u32 = 7;
-/// The packet mark that requests masquerading. It is kube-proxy's default, which other software
-/// avoids.
-pub const KUBE_MARK_MASQ: u32 = 1 << 14;
 
 /// Pod CIDR when `IPALLOC_RANGE` is not set.
 pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
@@ -80,10 +70,6 @@ pub const ENCRYPTION_TABLE: u32 = 6784;
 /// Priority of the routing rule that sends tunnel packets to [`ENCRYPTION_TABLE`]. If other
 /// software has rules with a lower number, weft uses one less than the lowest of those.
 pub const ENCRYPTION_RULE_PRIORITY: u32 = 117;
-/// Name of the nftables table, in the `inet` family.
-pub const NFT_TABLE: &str = "weft";
-/// The netfilter queue, and the NFLOG group, in which the agent reads DNS responses.
-pub const DNS_QUEUE: u16 = 6785;
 
 /// IPv4 gateway of every pod. It is link-local, and a permanent neighbor entry maps it to the
 /// bridge's MAC, which the host-side veths also have.

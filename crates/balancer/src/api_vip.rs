@@ -14,13 +14,15 @@ use weft_kube::readiness::{Readiness, check_readiness};
 use weft_layer2::{Announcer, AnnouncerConfig, Holder, NodeKey, Priority, Report, Request, TICK};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::Rule;
-use weft_nftables::table::{ChainSpec, Table};
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::tables::API_VIP;
+use weft_nftables::managed::ManagedTable;
+use weft_nftables::table::TableId;
 use weft_proto::Family;
 use weft_proto::names::format_mac;
 
-/// Each IP family has its own tables, so that a dual-stack cluster can run two processes.
-const TABLES: [&str; 2] = ["weft-api-vip4", "weft-api-vip6"];
 const READINESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive failed checks after which the API server counts as not ready.
 const FAILURE_THRESHOLD: u32 = 3;
@@ -40,14 +42,14 @@ pub fn run(address: SocketAddr, interface: Option<String>) -> Result<()> {
 /// Returns the addresses that `agent api-vip` holds on this node.
 pub fn held_addresses() -> Result<BTreeSet<IpAddr>, NetlinkError> {
     let mut all = BTreeSet::new();
-    for table in TABLES {
+    for table in API_VIP {
         all.extend(weft_layer2::read_owned_addresses(table)?);
     }
     Ok(all)
 }
 
 fn table_name(address: SocketAddr) -> &'static str {
-    TABLES[usize::from(address.is_ipv6())]
+    API_VIP[usize::from(address.is_ipv6())]
 }
 
 struct Candidate {
@@ -57,7 +59,7 @@ struct Candidate {
     own_address: IpAddr,
     me: NodeKey,
     announcer: Announcer,
-    table: Table,
+    table: ManagedTable,
     /// The last problem that was logged.
     problem: Option<String>,
 }
@@ -76,7 +78,7 @@ impl Candidate {
         };
         let own_address = find_own_address(&open(NodeKey(0))?.report(), address.ip(), &interfaces)?;
         let me = NodeKey::of(&own_address.to_string());
-        let table = Table::open(Family::of(address.ip()).af_number(), table, Vec::new())?;
+        let table = ManagedTable::adopt(TableId::ip(Family::of(address.ip()), table), Vec::new())?;
         Ok(Self {
             address,
             interfaces,
@@ -158,27 +160,21 @@ impl Candidate {
     fn write_rules(&mut self, should_translate: bool) -> Result<(), NetlinkError> {
         let (family, port) = (Family::of(self.address.ip()), self.address.port());
         let icmp = if family.is_ipv6() { IPPROTO_ICMPV6 } else { IPPROTO_ICMP };
-        let chains = [("prerouting", NF_INET_PRE_ROUTING), ("output", NF_INET_LOCAL_OUT)].map(
-            |(name, hook)| {
-                let to_vip = || Rule::default().destination(self.address.ip().into());
-                let rules = [
-                    to_vip().l4proto(IPPROTO_TCP).dport(port, port).dnat_to(self.own_address),
-                    to_vip().l4proto(icmp).dnat_to(self.own_address),
-                    to_vip().reject_with_reset(),
-                    to_vip().reject_port_unreachable_in(family),
-                ];
-                // Without a rule that uses conntrack, the kernel would stop translating open connections.
-                let rules = rules
-                    .into_iter()
-                    .filter(|_| should_translate)
-                    .chain([Rule::default().ct_new()]);
-                ChainSpec::new(name, rules).with_hook("nat", hook, NF_IP_PRI_NAT_DST + 1)
-            },
-        );
-        if !self.table.has_all_rules()? {
-            self.table.begin_rebuild()?;
-        }
-        self.table.set_chains(chains.into())
+        let chains = [Stage::ApiVipPrerouting, Stage::ApiVipOutput].map(|stage| {
+            let to_vip = || Rule::default().destination(self.address.ip().into());
+            let rules = [
+                to_vip().l4proto(IPPROTO_TCP).dport(port, port).dnat_to(self.own_address),
+                to_vip().l4proto(icmp).dnat_to(self.own_address),
+                to_vip().reject_with_reset(),
+                to_vip().reject_port_unreachable_in(family),
+            ];
+            // Without a rule that uses conntrack, the kernel would stop translating open connections.
+            let rules =
+                rules.into_iter().filter(|_| should_translate).chain([Rule::default().ct_new()]);
+            ChainSpec::at(stage, rules)
+        });
+        self.table.detect_damage();
+        self.table.sync(BTreeSet::new(), |_| chains.into())
     }
 }
 

@@ -217,7 +217,7 @@ impl Engine {
             let queued = (0..queue.len()).map_while(|_| queue.try_recv().ok());
             [first].into_iter().chain(queued).for_each(|input| self.inputs.apply(input));
             let store = &mut self.inputs.store;
-            if self.tables.each_mut().map(TableWriter::is_damaged).contains(&true) {
+            if self.tables.each_mut().map(TableWriter::is_repair_due).contains(&true) {
                 (store.changes.other, self.previous_rules) = (true, None);
             }
             let has_state = store.watches.is_complete()

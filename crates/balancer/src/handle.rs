@@ -23,9 +23,8 @@ use weft_kube::problem_events::publish_problems;
 use weft_kube::protected::Protected;
 use weft_layer2::{Announcer, AnnouncerConfig, NodeKey, TICK};
 use weft_mesh::MeshHandle;
-use weft_nftables::table::Table;
+use weft_nftables::table::TableId;
 use weft_overlay::addresses::OverlayAddresses;
-use weft_proto::Family;
 use weft_proto::api::Condition;
 use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus};
 
@@ -342,12 +341,9 @@ fn attachments(ipam: &IpamService) -> Vec<Attachment> {
 /// Removes the load balancer's rules and its cache file. Returns whether there were rules.
 pub fn remove(config: &Config) -> Result<bool> {
     let _ = std::fs::remove_file(config.state_dir.join(cache::FILE));
-    let mut had_rules = weft_layer2::remove(TABLE)
+    let had_responder = weft_layer2::remove(TABLE)
         .context("cannot remove the load balancer's ARP and NDP rules")?;
-    for family in Family::ALL {
-        had_rules |= Table::open(family.af_number(), TABLE, Vec::new())?
-            .remove()
-            .context("cannot remove the load balancer's rules")?;
-    }
-    Ok(had_rules)
+    let had_rules =
+        TableId::remove_ip_tables(TABLE).context("cannot remove the load balancer's rules")?;
+    Ok(had_responder || had_rules)
 }

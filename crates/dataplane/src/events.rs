@@ -1,7 +1,8 @@
 //! Decides which kernel notifications trigger a reconcile.
 
 use ipnet::IpNet;
-use weft_proto::names::{NFT_TABLE, RT_PROTOCOL};
+use weft_nftables::layout::tables::{ADOPTED, NFT_TABLE};
+use weft_proto::names::RT_PROTOCOL;
 
 use super::facts::is_weft_device;
 use crate::foreign::forward_chains;
@@ -19,6 +20,7 @@ pub fn is_relevant_nft_event(kind: u16, payload: &[u8]) -> bool {
         && WeftTable::parse(payload).is_some_and(|table| table.is_unknown());
     forward_chains::is_relevant_event(kind as u8, payload)
         || is_for_table(payload, NFT_TABLE)
+        || is_for_table(payload, ADOPTED)
         || is_unknown_table
 }
 

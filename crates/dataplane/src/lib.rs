@@ -57,8 +57,8 @@ pub use cleanup::{HostAddress, cleanup, global_addresses, list_attachments, over
 pub use error::{DataplaneError, netlink_error};
 pub use fastpath::{FlowBytes, FlowHistory, FlowKey, Flows};
 pub use firewall::egress::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
-pub use firewall::egress_guard::{EgressGuard, NO_EGRESS_IP_PRIORITY};
-pub use firewall::first_packet::{FIRST_REQUEST_PRIORITY, SELECTION_CHAIN_PRIORITY};
+pub use firewall::egress_guard::EgressGuard;
+pub use firewall::first_packet::FIRST_REQUEST_PRIORITY;
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use foreign::weft_tables::{WeftTable, list_weft_tables};
 pub use handle::{Dataplane, DataplaneHandle};

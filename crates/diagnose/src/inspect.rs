@@ -1,9 +1,10 @@
 //! Entry points for the fuzz targets: the parsers of untrusted input.
 
 use serde_json::Value;
+use weft_nftables::render;
 
 use crate::capture::{Capture, Packets, pcapng};
-use crate::kernel::{nftables, routing};
+use crate::kernel::routing;
 use crate::report::pseudonyms::Pseudonyms;
 use crate::test::evaluate::{Node, Test};
 use crate::test::{Arrivals, Participant, SendResults, dns, probes};
@@ -77,11 +78,7 @@ pub fn trace<'a>(messages: impl Iterator<Item = &'a [u8]>) -> Vec<bool> {
 pub fn kernel_lines(message: &[u8]) -> Vec<String> {
     let link = routing::parse_link(message).map(|(_, link)| link.to_string());
     let routing = routing::DUMPS.map(|(.., reader)| reader(&Default::default(), message));
-    let rule = nftables::split_table(message)
-        .and_then(|(table, body)| nftables::format_rule(&table, body));
-    routing
-        .into_iter()
-        .chain([link, rule, nftables::format_base_chain(message)])
-        .flatten()
-        .collect()
+    let rule =
+        render::split_table(message).and_then(|(table, body)| render::format_rule(&table, body));
+    routing.into_iter().chain([link, rule, render::format_base_chain(message)]).flatten().collect()
 }

@@ -3,6 +3,7 @@
 //! Their table is owned by a netlink socket (`NFT_TABLE_F_OWNER`, Linux 5.12). The kernel removes
 //! the table when the socket is closed, even if the agent is killed.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use tokio::sync::Semaphore;
 use weft_netlink::codec::messages;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread::poll;
-use weft_netlink::uapi::*;
-use weft_nftables::batch::{Batch, write_chain};
+use weft_nftables::batch::Batch;
+use weft_nftables::chain::{ChainSpec, Fingerprint};
 use weft_nftables::expr::Rule;
-use weft_nftables::types::Hook;
+use weft_nftables::layout::{Stage, tables};
 
 use crate::Diagnostics;
 
@@ -26,19 +27,6 @@ use crate::Diagnostics;
 const MAX_TAPS: usize = 4;
 /// Maximum interval between checks of whether a tap (a packet capture or trace) is still needed.
 const TAP_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The netfilter hook at which a rule sees packets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HookPoint {
-    /// Incoming packets, before anti-spoofing and NAT.
-    Prerouting,
-    /// Locally generated packets.
-    Output,
-    /// Outgoing packets, after all other rules.
-    Postrouting,
-    /// Packets delivered to a local socket, after all other rules.
-    Input,
-}
 
 /// An nftables table that exists until this value is dropped.
 pub(crate) struct Table {
@@ -51,32 +39,17 @@ pub(crate) fn open_netfilter() -> io::Result<NetlinkSocket> {
 }
 
 impl Table {
-    pub(crate) fn new(rules: Vec<(HookPoint, Rule)>) -> Result<Self, NetlinkError> {
-        let (mut socket, name) =
-            (open_netfilter()?, format!("weft-tap-{:08x}", rand::random::<u32>()));
+    pub(crate) fn new(rules: Vec<(Stage, Rule)>) -> Result<Self, NetlinkError> {
+        let mut chains = BTreeMap::new();
+        for (stage, rule) in rules {
+            let chain = chains.entry(stage.chain()).or_insert_with(|| ChainSpec::at(stage, []));
+            chain.rules.push(rule.build());
+        }
+        let mut socket = open_netfilter()?;
+        let name = format!("{}-{:08x}", tables::TAP, rand::random::<u32>());
         let mut batch = Batch::new(&mut socket, &name);
-        batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
-        let chain = |point| match point {
-            HookPoint::Prerouting => ("arriving", 0, -1000),
-            HookPoint::Output => ("made", 3, -1000),
-            HookPoint::Postrouting => ("leaving", 4, 1000),
-            HookPoint::Input => ("delivered", 1, 1000),
-        };
-        for point in
-            [HookPoint::Prerouting, HookPoint::Output, HookPoint::Postrouting, HookPoint::Input]
-        {
-            if rules.iter().any(|(at, _)| *at == point) {
-                let (name, hook, priority) = chain(point);
-                let hook = Hook { kind: "filter".to_owned(), hook, priority };
-                batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, Some(&hook)));
-            }
-        }
-        for (point, rule) in rules {
-            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
-                w.attr_str(2, chain(point).0);
-                w.nest(4, |w| w.raw(&rule.build()));
-            });
-        }
+        batch.create_owned_table();
+        batch.add_chains(chains.values(), Fingerprint::Hidden);
         batch.commit()?;
         Ok(Self { name, _owner: socket })
     }

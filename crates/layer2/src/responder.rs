@@ -5,15 +5,20 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_netlink::codec::{ip, octets, u32_at};
 use weft_netlink::route::proxy_neighbor;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::ndp::Advertisement;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::table::{ChainSpec, Element, SetSpec, Table};
+use weft_nftables::layout::Stage;
+use weft_nftables::managed::ManagedTable;
+use weft_nftables::set::{Element, SetSpec};
+use weft_nftables::table::{Table, TableId};
 use weft_nftables::types::{IFINDEX, IPV4, IPV6};
 
 use crate::interfaces::Interface;
@@ -26,7 +31,7 @@ const SET_CAPACITY: u32 = 65_536;
 pub(crate) type Owned = BTreeSet<(u32, IpAddr)>;
 
 pub(crate) struct Responder {
-    table: Table,
+    table: ManagedTable,
     route: NetlinkSocket,
     /// The IPv6 addresses whose solicited-node multicast groups the kernel has joined.
     joined: Owned,
@@ -34,24 +39,20 @@ pub(crate) struct Responder {
 
 impl Responder {
     pub(crate) fn open(table: &'static str) -> Result<Self, NetlinkError> {
-        // Without a timeout flag, newer kernels never free the elements that a rule has deleted.
         let set = |(name, address)| {
-            SetSpec::new(name, &[IFINDEX, address], &[])
-                .dynamic(SET_CAPACITY, Some(std::time::Duration::ZERO))
+            SetSpec::new(name, &[IFINDEX, address], &[]).dynamic(SET_CAPACITY, Duration::ZERO)
         };
-        let table =
-            Table::open(NFPROTO_NETDEV, table, [(OWNED4, IPV4), (OWNED6, IPV6)].map(set).into())?;
-        Ok(Self { table, route: NetlinkSocket::open(NETLINK_ROUTE)?, joined: Owned::new() })
+        let sets = [(OWNED4, IPV4), (OWNED6, IPV6)].map(set);
+        Ok(Self {
+            table: ManagedTable::adopt(table_id(table), sets.into())?,
+            route: NetlinkSocket::open(NETLINK_ROUTE)?,
+            joined: Owned::new(),
+        })
     }
 
     /// Returns the addresses that the kernel answers for.
     pub(crate) fn read_owned(&mut self) -> Result<Owned, NetlinkError> {
-        let keys = [self.table.read_keys(OWNED4)?, self.table.read_keys(OWNED6)?];
-        Ok(keys
-            .iter()
-            .flatten()
-            .filter_map(|key| Some((u32_at(key, 0)?, ip(key.get(4..)?)?)))
-            .collect())
+        read_owned(self.table.reader())
     }
 
     /// Reads the table, and corrects its rules and addresses.
@@ -61,10 +62,10 @@ impl Responder {
         tag: [u8; 4],
         owned: &Owned,
     ) -> Result<(), NetlinkError> {
-        if !self.table.has_all_rules()? {
-            self.table.begin_rebuild()?;
-        }
-        self.table.set_chains(interfaces.iter().flat_map(|it| build_chains(it, tag)).collect())?;
+        self.table.detect_damage();
+        let chains = interfaces.iter().flat_map(|interface| build_chains(interface, tag));
+        self.table.sync(BTreeSet::new(), |_| chains.collect())?;
+        // The rules delete elements, so the kernel's are read every time.
         let current = self.read_owned()?;
         self.table.replace_elements(&elements(&current), &elements(owned))?;
         self.update_multicast_groups(&current, owned)
@@ -78,12 +79,8 @@ impl Responder {
         owned: &Owned,
     ) -> Result<(), NetlinkError> {
         let desired: Owned = owned.iter().copied().filter(|(_, it)| it.is_ipv6()).collect();
-        for &(link, address) in
-            self.joined.union(previous).filter(|it| it.1.is_ipv6() && !desired.contains(it))
-        {
-            // The entry is already gone if its interface went down.
-            let _ = self.route.run(&proxy_neighbor(RTM_DELNEIGH, link, address));
-        }
+        let given_up = self.joined.union(previous).filter(|entry| !desired.contains(entry));
+        leave_groups(&mut self.route, given_up);
         for &(link, address) in desired.difference(&self.joined) {
             self.route.run(&proxy_neighbor(RTM_NEWNEIGH, link, address).upsert())?;
         }
@@ -94,16 +91,35 @@ impl Responder {
 
 /// Returns the addresses that the kernel answers for because of `table`.
 pub fn read_owned_addresses(table: &'static str) -> Result<Vec<IpAddr>, NetlinkError> {
-    let owned = Responder::open(table)?.read_owned()?;
+    let owned = read_owned(&mut Table::open(table_id(table))?)?;
     Ok(owned.into_iter().map(|(_, address)| address).collect())
 }
 
 /// Stops the kernel from answering for the addresses in `table`. Returns whether the table existed.
 pub fn remove(table: &'static str) -> Result<bool, NetlinkError> {
-    let mut responder = Responder::open(table)?;
-    let owned = responder.read_owned()?;
-    responder.update_multicast_groups(&owned, &Owned::new())?;
-    responder.table.remove()
+    let mut table = Table::open(table_id(table))?;
+    leave_groups(&mut NetlinkSocket::open(NETLINK_ROUTE)?, &read_owned(&mut table)?);
+    table.remove()
+}
+
+fn table_id(name: &'static str) -> TableId {
+    TableId { family: NFPROTO_NETDEV, name }
+}
+
+fn read_owned(table: &mut Table) -> Result<Owned, NetlinkError> {
+    let elements = [table.read_elements(OWNED4)?, table.read_elements(OWNED6)?];
+    let keys = elements.iter().flatten().map(|element| &element.key);
+    Ok(keys.filter_map(|key| Some((u32_at(key, 0)?, ip(key.get(4..)?)?))).collect())
+}
+
+fn leave_groups<'a>(
+    route: &mut NetlinkSocket,
+    addresses: impl IntoIterator<Item = &'a (u32, IpAddr)>,
+) {
+    for &(link, address) in addresses.into_iter().filter(|(_, address)| address.is_ipv6()) {
+        // The entry is already gone if its interface went down.
+        let _ = route.run(&proxy_neighbor(RTM_DELNEIGH, link, address));
+    }
 }
 
 fn elements(owned: &Owned) -> BTreeSet<Element> {
@@ -145,5 +161,5 @@ fn build_chains(interface: &Interface, tag: [u8; 4]) -> [ChainSpec; 2] {
         &format!("ingress-{index}-{name}"),
         [arp().goto(&respond), ndp().goto(&respond)],
     );
-    [entry.on_ingress(name), ChainSpec::new(&respond, rules)]
+    [entry.on_device(Stage::Responder, name), ChainSpec::new(&respond, rules)]
 }

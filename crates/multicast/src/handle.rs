@@ -20,8 +20,7 @@ use weft_kube::problem_events::publish_problems;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_netlink::thread;
-use weft_nftables::table::Table;
-use weft_proto::Family;
+use weft_nftables::table::TableId;
 use weft_proto::api::flows::Flow;
 use weft_proto::api::multicast::{GroupStatus, MAX_LISTED_GROUPS, MulticastStatus};
 use weft_proto::api::{Condition, Health, Reason};
@@ -246,11 +245,5 @@ fn pod_reference(pod: &LocalPod) -> ObjectReference {
 /// Removes the multicast rules and the saved memberships. Returns whether there were rules.
 pub fn remove(config: &Config) -> Result<bool> {
     let _ = std::fs::remove_file(config.run_dir.join(engine::STATE_FILE));
-    let mut had_rules = false;
-    for family in Family::ALL {
-        had_rules |= Table::open(family.af_number(), TABLE, Vec::new())?
-            .remove()
-            .context("cannot remove the multicast rules")?;
-    }
-    Ok(had_rules)
+    TableId::remove_ip_tables(TABLE).context("cannot remove the multicast rules")
 }

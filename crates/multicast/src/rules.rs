@@ -14,16 +14,18 @@ use std::time::Duration;
 use ipnet::IpNet;
 use weft_netlink::codec::{ifname, octets};
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::table::{ChainSpec, Element, SetSpec, Table};
+use weft_nftables::layout::signals::{RELAY_MARK, REPORT_LOG_GROUP};
+use weft_nftables::layout::{Stage, tables};
+use weft_nftables::set::{Element, SetNames, SetSpec};
 use weft_nftables::types::{CLASSID, IFNAME, IPV4, IPV6, PORT};
 use weft_proto::Family;
-use weft_proto::names::{BRIDGE, POD_GROUP, RELAY_MARK, VXLAN};
+use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
 use crate::plan::{ForwardingTable, LocalPod, NextHops, Plan};
 
-pub(crate) const TABLE: &str = "weft-multicast";
-pub(crate) const REPORT_LOG_GROUP: u16 = 6786;
+pub(crate) const TABLE: &str = tables::MULTICAST;
 
 /// Maps a pod's address to its domain. The rules keep the domain in the packet's tc priority.
 const SENDERS: &str = "senders";
@@ -40,13 +42,11 @@ const REPORTS_PER_SECOND: u64 = 200;
 const REPORT_BURST: u32 = 1000;
 /// The search for a group has two levels, with this many groups in each chain of the second.
 const GROUPS_PER_CHAIN: usize = 32;
-const BEFORE_ANTI_SPOOFING: i32 = NF_IP_PRI_RAW_BEFORE_DEFRAG - 10;
-const AFTER_REASSEMBLY: i32 = NF_IP_PRI_RAW - 90;
 
 pub(crate) fn set_specs(family: Family) -> Vec<SetSpec> {
     let ip = if family.is_ipv6() { IPV6 } else { IPV4 };
     let dynamic = |name, key: &[u32]| {
-        SetSpec::new(name, key, &[]).dynamic(DYNAMIC_SET_CAPACITY, Some(DYNAMIC_ELEMENT_TIMEOUT))
+        SetSpec::new(name, key, &[]).dynamic(DYNAMIC_SET_CAPACITY, DYNAMIC_ELEMENT_TIMEOUT)
     };
     vec![
         SetSpec::new(SENDERS, &[ip], &[CLASSID]),
@@ -80,7 +80,7 @@ fn drop_packet(rule: Rule) -> Rule {
 }
 
 pub(crate) struct RuleBuilder<'a> {
-    pub table: &'a Table,
+    pub names: &'a SetNames,
     pub family: Family,
     /// Whether datagrams from other nodes may arrive without a tunnel.
     pub has_direct_routing: bool,
@@ -88,17 +88,14 @@ pub(crate) struct RuleBuilder<'a> {
 
 impl RuleBuilder<'_> {
     pub(crate) fn chains(&self, plan: &Plan) -> Vec<ChainSpec> {
-        let base = |name, priority, rule| {
-            ChainSpec::new(name, [rule]).with_hook("filter", NF_INET_PRE_ROUTING, priority)
-        };
+        let base = |stage, rule| ChainSpec::at(stage, [rule]);
         let multicast = || rule().multicast_destination(self.family);
         let from_cluster =
             if self.has_direct_routing { multicast() } else { multicast().iif_prefix(BRIDGE) };
         let mut chains = vec![
-            base("early", BEFORE_ANTI_SPOOFING, multicast().goto("unverified")),
+            base(Stage::MulticastEarly, multicast().goto("unverified")),
             base(
-                "late",
-                AFTER_REASSEMBLY,
+                Stage::MulticastLate,
                 self.look_up_domain(from_cluster.l4proto(IPPROTO_UDP)).goto("datagrams"),
             ),
             ChainSpec::new("unverified", self.unverified_rules()),
@@ -125,7 +122,7 @@ impl RuleBuilder<'_> {
 
     fn look_up_domain(&self, rule: Rule) -> Rule {
         rule.load_address(true, self.family, REG)
-            .lookup(&self.table.set_name(SENDERS), REG, Some(REG))
+            .lookup(&self.names.get(SENDERS), REG, Some(REG))
             .store_priority()
     }
 
@@ -145,9 +142,7 @@ impl RuleBuilder<'_> {
             let link_local =
                 IpNet::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10);
             let from_pod = rule().source(link_local).l4proto(IPPROTO_UDP).load_iif(REG);
-            rules.push(
-                from_pod.lookup(&self.table.set_name(PODS), REG, Some(REG)).store_ipv6_source(),
-            );
+            rules.push(from_pod.lookup(&self.names.get(PODS), REG, Some(REG)).store_ipv6_source());
         }
         rules
     }

@@ -12,7 +12,7 @@ use weft_proto::Family;
 
 use crate::packets::{GroupRecord, general_query, parse_report};
 use crate::plan::LocalPod;
-use crate::rules::REPORT_LOG_GROUP;
+use weft_nftables::layout::signals::REPORT_LOG_GROUP;
 
 pub(crate) struct Snooper {
     reports: NflogReader,

@@ -1,6 +1,7 @@
 //! Kernel notifications. They only trigger a new read of the kernel's state, and are never used as
 //! that state.
 
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::Socket;
@@ -8,7 +9,7 @@ use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::libc::MSG_DONTWAIT;
 
 use crate::codec::messages;
-use crate::socket::{UNREPORTED_PORTS, raise_receive_buffer};
+use crate::socket::{UNREPORTED_PORTS, WRITER_PORTS, raise_receive_buffer};
 use crate::socket_filter;
 use crate::uapi::*;
 
@@ -34,6 +35,10 @@ pub enum Source {
     Route,
     /// Changes to nftables.
     Nftables,
+    /// Like `Nftables`, without the changes made through [`NetlinkSocket::open_nft_writer`].
+    ///
+    /// [`NetlinkSocket::open_nft_writer`]: crate::socket::NetlinkSocket::open_nft_writer
+    ForeignNftables,
 }
 
 /// A socket that is subscribed to the notifications of one [`Source`].
@@ -51,14 +56,19 @@ impl Events {
                 let _ = socket_filter::ignore_dynamic_neighbors(socket.as_fd());
                 socket.set_rx_buf_sz(RECEIVE_BUFFER_BYTES)
             }),
-            Source::Nftables => Self::subscribe(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES], |socket| {
-                socket.set_rx_buf_sz(RECEIVE_BUFFER_BYTES)?;
-                let _ = socket_filter::ignore_ports(socket.as_fd(), UNREPORTED_PORTS);
-                // There is a notification for each of thousands of set elements, including weft's.
-                raise_receive_buffer(socket, 16 << 20);
-                Ok(())
-            }),
+            Source::Nftables => Self::open_nftables(UNREPORTED_PORTS),
+            Source::ForeignNftables => Self::open_nftables(WRITER_PORTS),
         }
+    }
+
+    fn open_nftables(ignored_ports: Range<u32>) -> std::io::Result<Self> {
+        Self::subscribe(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES], |socket| {
+            socket.set_rx_buf_sz(RECEIVE_BUFFER_BYTES)?;
+            let _ = socket_filter::ignore_ports(socket.as_fd(), ignored_ports);
+            // There is a notification for each of thousands of set elements.
+            raise_receive_buffer(socket, 16 << 20);
+            Ok(())
+        })
     }
 
     /// Opens a netlink socket that is subscribed to the multicast `groups`. `configure` can set a

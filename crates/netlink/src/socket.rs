@@ -72,14 +72,23 @@ pub struct NetlinkSocket {
     accept_interrupted: bool,
 }
 
-/// The port IDs for [`NetlinkSocket::open_unreported`]. They are above all process IDs, so the kernel
-/// never assigns them.
-pub(crate) const UNREPORTED_PORTS: Range<u32> = 0x6784_0000..0x6784_0004;
+/// The port IDs of the agent's nftables writers. They are above all process IDs, so the kernel never
+/// assigns them.
+pub(crate) const WRITER_PORTS: Range<u32> = 0x6784_0000..0x6784_0020;
+/// Those for [`NetlinkSocket::open_unreported`].
+pub(crate) const UNREPORTED_PORTS: Range<u32> = WRITER_PORTS.start..WRITER_PORTS.start + 4;
 
 impl NetlinkSocket {
     /// Opens a socket in the network namespace of the calling thread.
     pub fn open(protocol: isize) -> std::io::Result<Self> {
         Self::open_with_port(protocol, 0..0)
+    }
+
+    /// Opens a socket whose nftables changes do not count as those of another program. Use it only for
+    /// tables that the caller owns.
+    pub fn open_nft_writer() -> std::io::Result<Self> {
+        let ports = UNREPORTED_PORTS.end..WRITER_PORTS.end;
+        Self::open_with_port(netlink_sys::protocols::NETLINK_NETFILTER, ports)
     }
 
     /// Opens a socket whose nftables changes the agent's other threads are not notified of, so that they

@@ -1,11 +1,12 @@
 //! Helpers for threads that own sockets: startup, wake-ups, polling and debouncing.
 
 use std::io::{self, Read, Write};
+use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollTimeout};
+use nix::poll::{PollFd, PollFlags, PollTimeout};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 
@@ -50,6 +51,18 @@ pub fn poll(fds: &mut [PollFd<'_>], deadline: Instant) -> io::Result<()> {
         Ok(_) | Err(Errno::EINTR) => Ok(()),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Like [`poll`], for descriptors that may be absent. Returns which are readable.
+pub fn poll_readable<const N: usize>(
+    sources: [Option<BorrowedFd<'_>>; N],
+    deadline: Instant,
+) -> io::Result<[bool; N]> {
+    let mut fds =
+        Vec::from_iter(sources.iter().flatten().map(|fd| PollFd::new(*fd, PollFlags::POLLIN)));
+    poll(&mut fds, deadline)?;
+    let mut results = fds.iter().map(|fd| fd.any() == Some(true));
+    Ok(sources.map(|source| source.is_some() && results.next() == Some(true)))
 }
 
 /// Spawns a named thread that creates its driver with `make` and then calls `run`. Blocks until

@@ -1,17 +1,19 @@
 //! Atomic nftables transactions, and functions that read the contents of a table back.
 #![allow(missing_docs, reason = "most items are named after the kernel's headers")]
 
-use std::collections::BTreeMap;
-
 use weft_netlink::codec::{Writer, attr, attrs, be32, nfgen_header, text};
 use weft_proto::names::fnv64;
 
-use crate::types::{Chain, Hook};
+use crate::types::Hook;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::uapi::*;
 
 /// Size at which a list of set elements is split, because an attribute holds less than 64 KiB.
 const ELEMENT_CHUNK_BYTES: usize = 32 << 10;
+
+const NFTNL_UDATA_RULE_COMMENT: u8 = 0;
+/// A type of rule user data that libnftnl has not assigned, and that `nft` therefore skips.
+const HIDDEN_TAG_TYPE: u8 = b'w';
 
 /// Returns the netlink message type for an `NFT_MSG_*` number.
 pub const fn nft_msg_type(message: u8) -> u16 {
@@ -58,7 +60,7 @@ impl<'a> Batch<'a> {
         let (seq, table) = (self.socket.next_seq(), self.table);
         self.w.message(nft_msg_type(kind), flags, seq, |w| {
             nfgen_header(w, family, 0);
-            w.attr_str(1, table);
+            w.attr_str(NFTA_TABLE_NAME, table);
             body(w);
         });
     }
@@ -67,6 +69,13 @@ impl<'a> Batch<'a> {
     pub fn remove_table(&mut self) {
         self.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
         self.add(NFT_MSG_DELTABLE, 0, |_| {});
+    }
+
+    /// Creates a table that the kernel deletes when the batch's socket is closed (Linux 5.12).
+    pub fn create_owned_table(&mut self) {
+        self.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| {
+            w.attr_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
+        });
     }
 
     pub fn commit(mut self) -> Result<(), NetlinkError> {
@@ -103,7 +112,7 @@ impl ElementChunks {
             self.flush(batch);
             self.set = Some(set.to_owned());
         }
-        self.list.nest(1, body);
+        self.list.nest(NFTA_LIST_ELEM, body);
     }
 
     /// Moves the pending elements into the batch.
@@ -113,43 +122,26 @@ impl ElementChunks {
         {
             let list = &self.list;
             batch.add(self.kind, self.flags, |w| {
-                w.attr_str(2, &set);
-                w.nest(3, |w| w.raw(list.bytes()));
+                w.attr_str(NFTA_SET_ELEM_LIST_SET, &set);
+                w.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |w| w.raw(list.bytes()));
             });
         }
         self.list.clear();
     }
 }
 
-pub fn write_chain(w: &mut Writer, name: &str, hook: Option<&Hook>) {
-    write_device_chain(w, name, hook, None);
-}
-
-/// Like [`write_chain`], with the interface that a base chain of the `netdev` family needs.
-pub fn write_device_chain(w: &mut Writer, name: &str, hook: Option<&Hook>, device: Option<&str>) {
-    w.attr_str(3, name);
-    if let Some(hook) = hook {
-        w.nest(4, |w| {
-            w.attr_be32(1, hook.hook);
-            w.attr_be32(2, hook.priority.cast_unsigned());
-            device.into_iter().for_each(|name| w.attr_str(NFTA_HOOK_DEV, name));
-        });
-        w.attr_be32(5, 1);
-        w.attr_str(7, &hook.kind);
-    }
-}
-
 /// Parses the name and hook of a chain from the attributes of a message.
 pub fn parse_chain(body: &[u8]) -> Option<(String, Option<Hook>)> {
-    let name = attr(body, 3).map(text)?;
-    let hook = attr(body, 4).and_then(|hook| {
-        let accepts = attr(body, 5).and_then(be32) == Some(1);
+    let name = attr(body, NFTA_CHAIN_NAME).map(text)?;
+    let hook = attr(body, NFTA_CHAIN_HOOK).and_then(|hook| {
+        let policy = attr(body, NFTA_CHAIN_POLICY).and_then(be32);
+        let accepts = policy == Some(NF_ACCEPT.cast_unsigned());
         // A policy other than accept yields an empty type, which never equals a desired chain's.
-        let kind = attr(body, 7).map(text).filter(|_| accepts).unwrap_or_default();
+        let kind = attr(body, NFTA_CHAIN_TYPE).map(text).filter(|_| accepts).unwrap_or_default();
         Some(Hook {
             kind,
-            hook: attr(hook, 1).and_then(be32)?,
-            priority: attr(hook, 2).and_then(be32)?.cast_signed(),
+            hook: attr(hook, NFTA_HOOK_HOOKNUM).and_then(be32)?,
+            priority: attr(hook, NFTA_HOOK_PRIORITY).and_then(be32)?.cast_signed(),
         })
     });
     Some((name, hook))
@@ -163,54 +155,42 @@ pub fn rule_fingerprint(expressions: &[u8]) -> String {
 
 /// Encodes rule user data that `nft list ruleset` shows as a comment.
 pub fn encode_comment(comment: &str) -> Vec<u8> {
-    let len = u8::try_from(comment.len() + 1).unwrap_or(u8::MAX);
-    let mut out = vec![0, len];
-    out.extend(comment.as_bytes());
-    out.push(0);
-    out
+    encode_user_data(NFTNL_UDATA_RULE_COMMENT, comment)
+}
+
+pub(crate) fn encode_hidden_tag(tag: &str) -> Vec<u8> {
+    encode_user_data(HIDDEN_TAG_TYPE, tag)
+}
+
+fn encode_user_data(kind: u8, value: &str) -> Vec<u8> {
+    let len = u8::try_from(value.len() + 1).unwrap_or(u8::MAX);
+    [&[kind, len], value.as_bytes(), &[0]].concat()
 }
 
 pub fn parse_comment(data: &[u8]) -> Option<String> {
-    let [0, len, rest @ ..] = data else { return None };
+    parse_user_data(NFTNL_UDATA_RULE_COMMENT, data)
+}
+
+/// Returns the comment or the hidden tag in a rule's user data.
+pub(crate) fn parse_fingerprint(data: &[u8]) -> Option<String> {
+    parse_comment(data).or_else(|| parse_user_data(HIDDEN_TAG_TYPE, data))
+}
+
+fn parse_user_data(kind: u8, data: &[u8]) -> Option<String> {
+    let [len, rest @ ..] = data.strip_prefix(&[kind])? else { return None };
     rest.get(..usize::from(*len)).map(text)
 }
 
 /// Writes the start of a request for the contents of an `inet` table.
 pub fn write_table_query(w: &mut Writer, table: &str) {
     nfgen_header(w, NFPROTO_INET, 0);
-    w.attr_str(1, table);
+    w.attr_str(NFTA_TABLE_NAME, table);
 }
 
 /// Returns the attributes of a reply if it concerns `table`.
 pub fn attrs_for_table<'a>(payload: &'a [u8], table: &str) -> Option<&'a [u8]> {
     let body = payload.get(4..)?;
-    (attr(body, 1).map(text).as_deref() == Some(table)).then_some(body)
-}
-
-/// Reads the chains of a table, with the fingerprints of their rules.
-pub fn read_chains(
-    socket: &mut NetlinkSocket,
-    table: &str,
-) -> Result<BTreeMap<String, Chain>, NetlinkError> {
-    let mut chains = BTreeMap::new();
-    let all = |w: &mut Writer| nfgen_header(w, NFPROTO_INET, 0);
-    socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
-        if let Some((name, hook)) = attrs_for_table(payload, table).and_then(parse_chain) {
-            chains.insert(name, Chain { hook, rules: Vec::new() });
-        }
-    })?;
-    if chains.is_empty() {
-        return Ok(chains);
-    }
-    let ask = |w: &mut Writer| write_table_query(w, table);
-    ignore_enoent(socket.dump_nft(NFT_MSG_GETRULE, ask, |_, payload| {
-        let Some(body) = attrs_for_table(payload, table) else { return };
-        let fingerprint = attr(body, 7).and_then(parse_comment).unwrap_or_default();
-        if let Some(chain) = attr(body, 2).map(text).and_then(|name| chains.get_mut(&name)) {
-            chain.rules.push(fingerprint);
-        }
-    }))?;
-    Ok(chains)
+    (attr(body, NFTA_TABLE_NAME).map(text).as_deref() == Some(table)).then_some(body)
 }
 
 /// Calls `each` with the attributes of every element of a set. A missing set counts as empty.
@@ -222,10 +202,13 @@ pub fn for_each_element(
 ) -> Result<(), NetlinkError> {
     let ask = |w: &mut Writer| {
         write_table_query(w, table);
-        w.attr_str(2, set);
+        w.attr_str(NFTA_SET_ELEM_LIST_SET, set);
     };
     ignore_enoent(socket.dump_nft(NFT_MSG_GETSETELEM, ask, |_, payload| {
-        let list = payload.get(4..).and_then(|body| attr(body, 3)).unwrap_or_default();
+        let list = payload
+            .get(4..)
+            .and_then(|body| attr(body, NFTA_SET_ELEM_LIST_ELEMENTS))
+            .unwrap_or_default();
         attrs(list).for_each(|(_, element)| each(element));
     }))
 }
@@ -238,5 +221,6 @@ pub fn ignore_enoent(result: Result<(), NetlinkError>) -> Result<(), NetlinkErro
 /// Returns whether a notification concerns `table`. Every notification has the table name in
 /// attribute 1, except the final `NFT_MSG_NEWGEN`, where that attribute is a number.
 pub fn is_for_table(payload: &[u8], table: &str) -> bool {
-    payload.get(4..).and_then(|body| attr(body, 1)).map(text).as_deref() == Some(table)
+    payload.get(4..).and_then(|body| attr(body, NFTA_TABLE_NAME)).map(text).as_deref()
+        == Some(table)
 }

@@ -6,14 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::libc::{ENOENT, EOPNOTSUPP};
 
-use crate::batch::{Batch, write_chain};
+use crate::batch::Batch;
+use crate::chain::{ChainSpec, Fingerprint};
 use crate::expr::Rule;
+use crate::layout::tables;
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::*;
-
-/// Name of the table that tests whether the kernel supports a rule. It is created and deleted
-/// within one transaction.
-const PROBE_TABLE: &str = "weft-fib";
 
 /// Whether the running kernel lacks `fib`. That cannot change while the process runs.
 static MISSING: AtomicBool = AtomicBool::new(false);
@@ -45,14 +43,10 @@ pub fn detect(socket: &mut NetlinkSocket) {
 
 /// Returns whether the kernel supports `rule` in a table of this family.
 pub fn supports_rule(socket: &mut NetlinkSocket, family: u8, rule: Rule) -> bool {
-    let mut batch = Batch::new(socket, PROBE_TABLE);
-    batch.add_in_family(NFT_MSG_NEWTABLE, NLM_F_CREATE, family, |_| {});
-    batch.add_in_family(NFT_MSG_NEWCHAIN, NLM_F_CREATE, family, |w| write_chain(w, "rules", None));
-    batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, |w| {
-        w.attr_str(2, "rules");
-        w.nest(4, |w| w.raw(&rule.build()));
-    });
-    batch.add_in_family(NFT_MSG_DELTABLE, 0, family, |_| {});
+    let mut batch = Batch::new(socket, tables::PROBE).with_family(family);
+    batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
+    batch.add_chains([&ChainSpec::new("rules", [rule])], Fingerprint::Hidden);
+    batch.add(NFT_MSG_DELTABLE, 0, |_| {});
     // `ENOENT` means an unknown expression, `EOPNOTSUPP` an unknown family.
     batch.commit().map_or_else(|error| ![ENOENT, EOPNOTSUPP].contains(&error.errno), |()| true)
 }
@@ -63,6 +57,7 @@ mod tests {
 
     use super::*;
     use crate::expr::REG;
+    use crate::layout::Stage;
     use weft_testkit::Ns;
 
     #[test]
@@ -94,17 +89,13 @@ mod tests {
         ));
         pod.sh("ip addr add 10.0.0.2/24 dev eth0 && ip link set eth0 up &&
                 ip route add default via 10.0.0.1");
-        let rule = Rule::default().locally_generated().counter().build();
+        let chain =
+            ChainSpec::at(Stage::TapLeaving, [Rule::default().locally_generated().counter()]);
         ns.run(|| {
             let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
             let mut batch = Batch::new(&mut socket, "t");
             batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
-            let hook = crate::types::Hook { kind: "filter".into(), hook: 4, priority: 0 };
-            batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, "c", Some(&hook)));
-            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
-                w.attr_str(2, "c");
-                w.nest(4, |w| w.raw(&rule));
-            });
+            batch.add_chains([&chain], Fingerprint::Hidden);
             batch.commit().unwrap();
         });
         for sender in [&ns, &pod] {

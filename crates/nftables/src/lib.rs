@@ -1,7 +1,19 @@
-//! nftables over netlink: rule expressions, transactions, and tables that repair themselves.
+//! nftables over netlink.
+//!
+//! A feature describes its rules with [`expr`], its chains with [`chain`] and its sets with [`set`].
+//! [`layout`] says where a chain attaches. [`managed`] writes the table and notices damage, and
+//! [`render`] formats rules for people and for tests.
 
 pub mod batch;
+pub mod chain;
 pub mod expr;
 pub mod fib;
+pub mod layout;
+pub mod managed;
+pub mod render;
+pub mod repairs;
+pub mod set;
 pub mod table;
+mod table_id;
 pub mod types;
+pub mod verify;

@@ -163,13 +163,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::nft::LOG_GROUP;
     use weft_netlink::codec::Writer;
     use weft_netlink::codec::nfgen_header;
+    use weft_nftables::layout::signals::DENIAL_LOG_GROUP;
 
     fn message(prefix: &str, packet: &[u8]) -> Vec<u8> {
         let mut w = Writer::default();
-        nfgen_header(&mut w, 2, LOG_GROUP);
+        nfgen_header(&mut w, 2, DENIAL_LOG_GROUP);
         w.attr_str(10, prefix);
         w.attr(9, packet);
         w.bytes().to_vec()

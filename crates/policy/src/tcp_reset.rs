@@ -22,27 +22,23 @@ use nix::sys::socket::{
 };
 use weft_netlink::conntrack::Tuple;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::*;
 use weft_nftables::batch::Batch;
 use weft_nftables::expr::tuple::source_port_priority;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::types::Hook;
+use weft_nftables::layout::{Stage, tables};
 use weft_proto::Family;
 
 use crate::nft::elements::{name, tuple_key, tuple_set};
 use crate::nft::kernel;
-use crate::nft::model::{ChainSpec, Edit};
+use crate::nft::model::Edit;
 use crate::state::Protocol;
+use weft_nftables::chain::ChainSpec;
 
 /// Name of the nftables table that exists only while denied TCP connections are being reset. The
 /// kernel deletes it when its netlink socket closes.
-const TABLE: &str = "weft-reset";
+const TABLE: &str = tables::RESET;
 const SET: &str = "denied";
-const REWRITE_CHAIN: &str = "rewrite";
-const PRIORITY_BEFORE_CONNTRACK: i32 = NF_IP_PRI_RAW;
-/// Priority of the prerouting chain: after conntrack and before DNAT, where a packet still has the
-/// addresses that the pod wrote.
-const PRIORITY_BEFORE_DNAT: i32 = -150;
+const REWRITE_CHAIN: &str = Stage::ResetRewrite.chain();
 /// Time for a pod to answer an injected SYN with a challenge ACK. Only sandboxed runtimes need any:
 /// the host's kernel replies at once.
 const ACK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -96,29 +92,23 @@ fn warn(error: &impl std::fmt::Display) {
 }
 
 fn create_table(connections: &[Tuple]) -> Result<NetlinkSocket, NetlinkError> {
-    let chain = |hook, priority, rules: Vec<Rule>| ChainSpec {
-        hook: Some(Hook { kind: "filter".to_owned(), hook, priority }),
-        rules: rules.into_iter().map(Rule::build).collect(),
-    };
     let rewrite = |family| {
         Rule::default().load_tuple(family).lookup(&name(SET, family), REG, None).set_tcp_rst()
     };
     let probe = Rule::default().tcp_source_port_from_priority().notrack();
     let mut edit = Edit::default();
     edit.new_sets.extend(Family::ALL.map(|family| (name(SET, family), tuple_set(family))));
-    edit.new_chains.extend([
-        ("probe".to_owned(), chain(NF_INET_LOCAL_OUT, PRIORITY_BEFORE_CONNTRACK, vec![probe])),
-        (
-            REWRITE_CHAIN.to_owned(),
-            chain(NF_INET_PRE_ROUTING, PRIORITY_BEFORE_DNAT, Family::ALL.map(rewrite).into()),
-        ),
-    ]);
+    let chains = [
+        ChainSpec::at(Stage::ResetProbe, [probe]),
+        ChainSpec::at(Stage::ResetRewrite, Family::ALL.map(rewrite)),
+    ];
+    edit.new_chains.extend(chains.map(|chain| (chain.name().to_owned(), chain)));
     for tuple in connections {
         edit.add(&name(SET, tuple.family()), tuple_key(Protocol::Tcp, tuple), String::new());
     }
     let mut owner = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let mut batch = Batch::new(&mut owner, TABLE);
-    batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER));
+    batch.create_owned_table();
     kernel::add_edit(&mut batch, &edit, true);
     batch.commit()?;
     Ok(owner)

@@ -14,17 +14,15 @@ use weft_kube::protected::Protected;
 use weft_kube::proxy::NodePortSettings;
 use weft_kube::watch::Update;
 use weft_netlink::bypass::Bypass;
-use weft_netlink::events::{Events, Source};
 use weft_netlink::socket::NetlinkError;
-use weft_netlink::thread::debounce_delay;
-use weft_nftables::batch::is_for_table;
+use weft_nftables::managed::TRANSACTION_ELEMENTS;
+use weft_nftables::verify::{Activity, Damage};
 
 use crate::compile::LocalNode;
 use crate::connections::Connections;
 use crate::model::{CompiledService, Frontend};
-use crate::nft::TABLE;
 use crate::nft::sets::Delta;
-use crate::nft::writer::{TRANSACTION_ELEMENTS, TableWriter};
+use crate::nft::writer::{TableWriter, has_rules};
 use crate::objects::{EndpointSlice, Node, Service, ServiceCidr};
 use crate::report::Report;
 use crate::settings::node_settings;
@@ -35,8 +33,6 @@ use crate::{cache, sysctls};
 
 /// Delay before a rebuild that the kernel has rejected is tried again.
 const REBUILD_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Repairs that follow each other within this time are delayed with exponential backoff.
-const REPAIR_STREAK_WINDOW: Duration = Duration::from_secs(5);
 
 /// A message to the engine.
 pub(crate) enum Input {
@@ -80,15 +76,12 @@ pub(crate) struct Engine {
     store: Store,
     kube_proxy_node_ports: Option<NodePortSettings>,
     writer: TableWriter,
-    events: Events,
     cleaner: Cleaner,
     /// The cleanup that is due once the kernel has the current rules.
     cleanup: CleanupRequest,
     kernel: KernelState,
     /// Whether the table has been filled, from the cache file or from the API server.
     has_desired_state: bool,
-    /// The time of the last repair, and the number of repairs directly before it.
-    last_repair: Option<(Instant, u32)>,
 }
 
 impl Engine {
@@ -99,8 +92,8 @@ impl Engine {
         published: Published,
         fast_path: Arc<dyn Bypass>,
     ) -> Result<Self, NetlinkError> {
-        let (events, mut writer) = (Events::open(Source::Nftables)?, TableWriter::open()?);
-        let is_installed = writer.is_installed()?;
+        let mut writer = TableWriter::open()?;
+        let is_installed = is_serving(&mut writer)?;
         lock(&published.report).has_rules = is_installed;
         Ok(Self {
             config,
@@ -109,7 +102,6 @@ impl Engine {
             store: Store::new(node),
             kube_proxy_node_ports: None,
             writer,
-            events,
             cleaner: Cleaner::spawn(published.table.clone(), fast_path)?,
             published,
             kernel: if is_installed {
@@ -119,14 +111,13 @@ impl Engine {
             },
             cleanup: CleanupRequest::default(),
             has_desired_state: false,
-            last_repair: None,
         })
     }
 
     /// Handles inputs until all senders are dropped. Blocks its thread during transactions.
     pub(crate) async fn run(mut self, mut inputs: mpsc::Receiver<Input>) -> std::io::Result<()> {
         // Tokio has no netlink socket type. This copy of the socket is only polled, never read.
-        let notifications = UnixDatagram::from(self.events.fd().try_clone_to_owned()?);
+        let notifications = UnixDatagram::from(self.writer.table.fd().try_clone_to_owned()?);
         notifications.set_nonblocking(true)?;
         let notifications = tokio::net::UnixDatagram::from_std(notifications)?;
         self.load_cache();
@@ -301,68 +292,37 @@ impl Engine {
     fn flush(&mut self, delta: &mut Delta) {
         if self.kernel != KernelState::Current {
             *delta = Delta::default();
-        } else if let Err(error) = self.commit(delta) {
-            tracing::warn!("cannot update the Service rules, so they are rebuilt: {error}");
-            self.schedule_repair();
+        } else if let Err(error) = self.writer.apply(std::mem::take(delta)) {
+            let due = self.writer.table.schedule_repair(&Damage::Rejected(error));
+            self.schedule_rebuild(due);
         }
     }
 
-    fn commit(&mut self, delta: &mut Delta) -> Result<(), NetlinkError> {
-        let result = self.writer.apply(std::mem::take(delta));
-        // Every element causes a notification, so the queue would overflow during a large change.
-        self.check_notifications();
-        result
-    }
-
-    /// Schedules a rebuild if another process may have changed the table.
+    /// Schedules a rebuild if another program may have changed the table.
     fn check_notifications(&mut self) {
-        let own_ports = [self.writer.socket.port(), self.cleaner.port];
-        // `drain` also returns true if notifications were lost.
-        let mut saw_foreign_change = false;
-        let may_have_changed = self.events.drain(&own_ports, |_, payload| {
-            saw_foreign_change |= is_for_table(payload, TABLE);
-            saw_foreign_change
-        });
-        if !may_have_changed {
-            return;
-        }
-        if self.has_desired_state && self.kernel != KernelState::Adopted {
-            return self.schedule_repair();
-        }
-        // A rebuild could only use the cache file, which may be older than the rules, or missing.
-        let is_installed = self.writer.is_installed().unwrap_or(false);
+        let Some(due) = self.writer.table.detect_damage() else { return };
+        self.schedule_rebuild(due);
         if !self.has_desired_state {
-            lock(&self.published.report).has_rules = is_installed;
-        }
-        if saw_foreign_change || !is_installed {
-            self.schedule_repair();
+            let has_rules = is_serving(&mut self.writer).unwrap_or(false);
+            lock(&self.published.report).has_rules = has_rules;
         }
     }
 
-    fn schedule_repair(&mut self) {
-        if matches!(self.kernel, KernelState::RebuildAt(_)) {
-            return;
-        }
-        let recent = self.last_repair.filter(|(at, _)| at.elapsed() < REPAIR_STREAK_WINDOW);
-        let streak = recent.map_or(0, |(_, streak)| streak.saturating_add(1));
-        if streak == 0 {
-            tracing::info!("another program may have changed the Service rules; rebuilding them");
-        }
-        self.last_repair = Some((Instant::now(), streak));
-        self.kernel = KernelState::RebuildAt(Instant::now() + debounce_delay(streak));
-        lock(&self.published.report).record_repair(streak);
+    /// Makes the next rebuild happen no later than `due`.
+    fn schedule_rebuild(&mut self, due: Instant) {
+        self.kernel = match self.kernel {
+            KernelState::RebuildAt(at) => KernelState::RebuildAt(at.min(due)),
+            _ => KernelState::RebuildAt(due),
+        };
     }
 
     fn rebuild(&mut self) {
-        self.check_notifications();
-        // Set this first, so that a concurrent change can schedule another repair.
-        self.kernel = KernelState::Current;
         let result = self.write_table();
-        match result {
-            Ok(()) => self.cleanup.merge(CleanupRequest::everything()),
-            // A concurrent change caused the error, and has already scheduled the next rebuild.
-            Err(_) if self.kernel != KernelState::Current => {}
-            Err(_) => self.kernel = KernelState::RebuildAt(Instant::now() + REBUILD_RETRY_DELAY),
+        if result.is_ok() {
+            self.kernel = KernelState::Current;
+            self.cleanup.merge(CleanupRequest::everything());
+        } else {
+            self.kernel = KernelState::RebuildAt(Instant::now() + REBUILD_RETRY_DELAY);
         }
         lock(&self.published.report).record_rebuild(result);
     }
@@ -374,10 +334,10 @@ impl Engine {
         for service in services {
             lock(&self.published.table).add_elements(&service.name, &mut delta);
             if delta.len() >= TRANSACTION_ELEMENTS {
-                self.commit(&mut delta)?;
+                self.writer.apply(std::mem::take(&mut delta))?;
             }
         }
-        self.commit(&mut delta)?;
+        self.writer.apply(delta)?;
         // `route_localnet` is safe only while the rules guard the loopback addresses.
         if !settings.localhost_node_ports {
             sysctls::restore_route_localnet(&self.config.run_dir)?;
@@ -394,4 +354,10 @@ impl Engine {
         sysctls::tune_conntrack();
         Ok(())
     }
+}
+
+/// Returns true if the kernel has rules for Services, and packets traverse them.
+fn is_serving(writer: &mut TableWriter) -> Result<bool, NetlinkError> {
+    let table = writer.table.reader().read_structure()?;
+    Ok(table.activity == Activity::Active && has_rules(&table))
 }

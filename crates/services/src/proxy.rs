@@ -20,6 +20,7 @@ use weft_kube::events::Emitter;
 use weft_kube::problem_events::publish_problems;
 use weft_kube::protected::Protected;
 use weft_netlink::bypass::Bypass;
+use weft_nftables::table::Table;
 use weft_proto::api::Condition;
 use weft_proto::api::services::{SERVICE_PROXY_OFF, ServiceList, ServiceProxyStatus};
 
@@ -27,7 +28,8 @@ use crate::cache::{self, CacheWriter};
 use crate::compile::LocalNode;
 use crate::engine::{Engine, Input, Published};
 use crate::kube_proxy::KubeProxyMonitor;
-use crate::nft::writer::TableWriter;
+use crate::nft::TABLE;
+use crate::nft::writer::has_rules;
 use crate::report::problem_condition;
 use crate::{health, listing, sysctls, watches};
 
@@ -188,7 +190,8 @@ pub fn must_serve(config: &Config) -> Result<bool> {
         ServiceProxyMode::On => true,
         ServiceProxyMode::ForceOff => false,
         ServiceProxyMode::Off => {
-            config.state_dir.join(cache::FILE).exists() || TableWriter::open()?.is_installed()?
+            config.state_dir.join(cache::FILE).exists()
+                || has_rules(&Table::open(TABLE)?.read_structure()?)
         }
     })
 }
@@ -222,7 +225,5 @@ fn service_reference((name, uid): &(String, String)) -> ObjectReference {
 pub fn remove(config: &Config) -> Result<bool> {
     let _ = std::fs::remove_file(config.state_dir.join(cache::FILE));
     sysctls::restore_route_localnet(&config.run_dir).context("cannot turn off route_localnet")?;
-    TableWriter::open()
-        .and_then(|mut writer| writer.remove())
-        .context("cannot remove the rules for Services")
+    TABLE.remove().context("cannot remove the rules for Services")
 }

@@ -9,10 +9,12 @@ use weft_host::text::{join_first, sanitize};
 use weft_kube::protected::SYSTEM_NAMESPACE;
 use weft_kube::watch::{Failure, Update};
 use weft_netlink::socket::NetlinkError;
+use weft_nftables::repairs;
 use weft_proto::api::services::ServiceProxyStatus;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_status::request_stats::Histogram;
 
+use crate::nft::TABLE;
 use crate::table::Table;
 
 /// How long a watch may fail before the Services count as stale.
@@ -20,10 +22,6 @@ const WATCH_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long the kernel may reject changes before health checks fail. kube-proxy uses the same
 /// value.
 const UNHEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of consecutive repairs that indicates a conflict with another program.
-const REPAIR_CONFLICT_THRESHOLD: u32 = 5;
-/// How long such a conflict is reported after the last repair.
-const REPAIR_CONFLICT_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct Report {
@@ -44,8 +42,6 @@ pub(crate) struct Report {
     pub holds_health_check_ports: bool,
     /// `SERVICE_HEALTH_ADDR` and the error, if that address cannot be bound.
     pub health_addr_error: Option<(SocketAddr, std::io::Error)>,
-    repairs: u64,
-    last_repair_conflict: Option<Instant>,
     /// When the kernel began to reject the table, and its latest error.
     kernel_error: Option<(Instant, NetlinkError)>,
     /// When the watch of each resource began to fail, and its latest failure.
@@ -58,14 +54,6 @@ impl Report {
         if let Update::Failed(failure) = update {
             self.watch_failures
                 .insert(resource, (since.unwrap_or_else(Instant::now), failure.clone()));
-        }
-    }
-
-    /// Counts a repair that directly follows `streak` others.
-    pub(crate) fn record_repair(&mut self, streak: u32) {
-        self.repairs += 1;
-        if streak >= REPAIR_CONFLICT_THRESHOLD {
-            self.last_repair_conflict = Some(Instant::now());
         }
     }
 
@@ -99,7 +87,7 @@ impl Report {
             endpoints: table.pools.total_endpoints,
             node_port_addresses: table.settings.node_port_cidrs.clone(),
             kube_proxy: self.is_kube_proxy_running,
-            repairs: self.repairs,
+            repairs: repairs::of(TABLE).count,
             programming_buckets: self.latency.cumulative.to_vec(),
             programming_us: self.latency.sum.as_micros() as u64,
         }
@@ -138,8 +126,7 @@ impl Report {
     }
 
     fn kernel_condition(&self) -> Option<Condition> {
-        let is_contested =
-            self.last_repair_conflict.is_some_and(|at| at.elapsed() < REPAIR_CONFLICT_TTL);
+        let is_contested = repairs::of(TABLE).is_contested(Instant::now());
         let (message, hint) = if is_contested {
             (
                 "another program keeps changing the nftables table inet weft-services".to_owned(),

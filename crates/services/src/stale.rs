@@ -14,13 +14,13 @@ use weft_netlink::conntrack::uapi::{IPS_DST_NAT, IPS_SEEN_REPLY};
 use weft_netlink::conntrack::{self, Entry, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::batch::{for_each_element, ignore_enoent};
+use weft_nftables::batch::{Batch, ElementChunks, for_each_element, ignore_enoent};
+use weft_nftables::managed::TRANSACTION_ELEMENTS;
 use weft_proto::Family;
 
 use crate::model::{CompiledService, Frontend, ServicePort};
 use crate::nft::TABLE;
-use crate::nft::sets::{Delta, Key, Set, Value, decode_affinity};
-use crate::nft::writer::{TRANSACTION_ELEMENTS, TableWriter};
+use crate::nft::sets::{Set, decode_affinity};
 use crate::table::Table;
 
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -74,8 +74,6 @@ impl CleanupRequest {
 /// The handle to the cleanup threads, which exit when the handle is dropped.
 pub(crate) struct Cleaner {
     requests: mpsc::Sender<CleanupRequest>,
-    /// The netlink port ID in the notifications about deleted affinity entries.
-    pub port: u32,
 }
 
 impl Cleaner {
@@ -90,19 +88,18 @@ impl Cleaner {
             clean_conntrack(&mut netfilter, &mut route, &*fast_path, &shared, request)
                 .map(|()| true)
         })?;
-        let mut writer = TableWriter::open()?;
-        let port = writer.socket.port();
+        let mut socket = NetlinkSocket::open_nft_writer()?;
         // Affinity comes first, because it decides where a UDP flow goes once its entry is gone.
         let requests = spawn_worker("affinity", move |request| {
             // A packet that is in flight can put a deleted entry back, so repeat until none is
             // found.
-            let is_done = !request.affinity || clean_affinity(&mut writer, &table)? == 0;
+            let is_done = !request.affinity || clean_affinity(&mut socket, &table)? == 0;
             if request.conntrack {
                 let _ = conntrack.send(request.clone());
             }
             Ok(is_done)
         })?;
-        Ok(Self { requests, port })
+        Ok(Self { requests })
     }
 
     /// Starts a cleanup. Call this after the rules have changed, or the old rules would recreate
@@ -160,27 +157,35 @@ fn clean_conntrack(
 }
 
 /// Deletes the stale session affinity entries, and returns their number.
-fn clean_affinity(writer: &mut TableWriter, table: &Mutex<Table>) -> Result<usize, NetlinkError> {
-    let mut stale = Vec::new();
-    let mut check = |element: &[u8]| {
-        let [key, value] = [NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_DATA].map(|part| {
-            attr(element, part).and_then(|it| attr(it, NFTA_DATA_VALUE)).unwrap_or_default()
-        });
-        if let Some((pool, client, endpoint)) = decode_affinity(key, value)
-            && !lock(table).pools.endpoints(pool).contains(&endpoint)
-        {
-            stale.push((Key::Affinity(pool, client), Value::Endpoint(endpoint)));
-        }
-    };
+fn clean_affinity(socket: &mut NetlinkSocket, table: &Mutex<Table>) -> Result<usize, NetlinkError> {
     // A transaction in any table marks the dump as interrupted, but none changes these maps.
-    writer.socket.set_accept_interrupted(true);
-    for family in Family::ALL {
-        for_each_element(&mut writer.socket, TABLE, &Set::Affinity.name(family, 0), &mut check)?;
+    socket.set_accept_interrupted(true);
+    let mut count = 0;
+    for map in Family::ALL.map(|family| Set::Affinity.name(family)) {
+        let mut stale_keys = Vec::new();
+        for_each_element(socket, TABLE.name, map, |element| {
+            let [key, value] = [NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_DATA].map(|part| {
+                attr(element, part).and_then(|data| attr(data, NFTA_DATA_VALUE)).unwrap_or_default()
+            });
+            if let Some((pool, endpoint)) = decode_affinity(key, value)
+                && !lock(table).pools.endpoints(pool).contains(&endpoint)
+            {
+                stale_keys.push(key.to_vec());
+            }
+        })?;
+        for keys in stale_keys.chunks(TRANSACTION_ELEMENTS) {
+            let mut batch = Batch::new(socket, TABLE.name);
+            let mut chunks = ElementChunks::new(NFT_MSG_DELSETELEM, 0);
+            for key in keys {
+                chunks.push(&mut batch, map, |w| {
+                    w.nest(NFTA_SET_ELEM_KEY, |w| w.attr(NFTA_DATA_VALUE, key));
+                });
+            }
+            chunks.flush(&mut batch);
+            // If an entry has expired meanwhile, the next round deletes the others.
+            ignore_enoent(batch.commit())?;
+        }
+        count += stale_keys.len();
     }
-    for chunk in stale.chunks(TRANSACTION_ELEMENTS) {
-        // If an entry has expired meanwhile, the next round deletes the others.
-        let removed = chunk.iter().copied().collect();
-        ignore_enoent(writer.apply(Delta { removed, ..Delta::default() }))?;
-    }
-    Ok(stale.len())
+    Ok(count)
 }

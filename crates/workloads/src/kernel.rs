@@ -4,14 +4,20 @@
 //! element's timeout. The agent only reads the sets, so its work does not grow with the rate of
 //! connections, and it misses none while it restarts.
 
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use weft_netlink::codec::{be16, ip};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::table::{ChainSpec, SetSpec, Table};
+use weft_nftables::layout::{Stage, tables};
+use weft_nftables::managed::ManagedTable;
+use weft_nftables::set::SetSpec;
+use weft_nftables::table::{Table, TableId};
 use weft_nftables::types::{IPV4, IPV6, PORT, PROTO};
 use weft_policy::nflog::protocol_name;
 use weft_policy::state::Protocol;
@@ -21,13 +27,8 @@ use weft_proto::names::POD_GROUP;
 use crate::observation::Observation;
 use crate::record::{Activity, Record};
 
-const TABLE: &str = "weft-flows";
 /// How long the kernel remembers a connection.
 pub(crate) const ELEMENT_TIMEOUT_MS: u64 = 120_000;
-/// Chain priority after network policy, and before SNAT.
-const POSTROUTING_PRIORITY: i32 = NF_IP_PRI_NAT_SRC - 20;
-/// Chain priority after the input chain of network policy.
-const INPUT_PRIORITY: i32 = 110;
 
 /// The sets for one class of clients. A flood from outside thus cannot hide the pods' connections.
 #[derive(PartialEq)]
@@ -63,7 +64,7 @@ pub struct KernelFlows {
 
 /// The tables of the IP families in use.
 #[derive(Default)]
-pub struct FlowTables(Vec<(Family, Table)>);
+pub struct FlowTables(BTreeMap<Family, ManagedTable>);
 
 impl FlowTables {
     /// Installs or repairs the rules, and reads the sets.
@@ -73,61 +74,73 @@ impl FlowTables {
         now_ms: impl Fn() -> u64,
     ) -> Result<KernelFlows, NetlinkError> {
         let mut flows = KernelFlows::default();
-        for (_, table) in &mut self.0 {
-            if !table.has_all_rules()? {
-                flows.loss = Some("its nftables rules were missing");
-                table.begin_rebuild()?;
-            }
-        }
         for family in pod_cidrs.iter().map(Family::of_net) {
-            if self.0.iter().all(|(it, _)| *it != family) {
-                let mut table = open_table(family)?;
-                table.begin_rebuild()?;
-                self.0.push((family, table));
+            if let Entry::Vacant(entry) = self.0.entry(family) {
+                entry.insert(ManagedTable::adopt(table_id(family), set_specs(family))?);
             }
         }
-        for (family, table) in &mut self.0 {
-            table.set_chains(build_chains(*family, pod_cidrs))?;
-            for sets @ Sets { requests, replies, capacity } in [INTERNAL, EXTERNAL, OVERFLOW] {
-                for set in [requests, replies] {
-                    let elements = table.read_expiring_keys(set)?;
-                    // Expired elements are not listed, but take up room until they are collected.
-                    if sets != EXTERNAL && elements.len() >= capacity as usize * 9 / 10 {
-                        flows.loss =
-                            Some("there were too many different clients, servers and ports");
-                    }
-                    let oldest_ms = now_ms().saturating_sub(ELEMENT_TIMEOUT_MS);
-                    flows.observations.extend(elements.iter().filter_map(|(key, remaining_ms)| {
-                        decode_element(*family, key, set == replies, oldest_ms + remaining_ms)
-                    }));
-                }
+        for (&family, table) in &mut self.0 {
+            if table.detect_damage().is_some() {
+                flows.loss = Some("its nftables rules were missing");
             }
-            let elements = table.read_expiring_keys(DIALED)?;
-            let oldest_ms = now_ms().saturating_sub(ELEMENT_TIMEOUT_MS);
-            flows.dialed.extend(elements.iter().filter_map(|(key, remaining_ms)| {
-                decode_dialed_element(*family, key, oldest_ms + remaining_ms)
-            }));
+            table.sync(BTreeSet::new(), |_| build_chains(family, pod_cidrs))?;
+            flows.add_sets(table.reader(), family, &now_ms)?;
         }
         Ok(flows)
     }
 }
 
-/// Deletes the tables, and returns whether any existed.
-pub fn remove() -> Result<bool, NetlinkError> {
-    Ok(open_table(Family::V4)?.remove()? | open_table(Family::V6)?.remove()?)
+impl KernelFlows {
+    fn add_sets(
+        &mut self,
+        table: &mut Table,
+        family: Family,
+        now_ms: &dyn Fn() -> u64,
+    ) -> Result<(), NetlinkError> {
+        // Returns each key with the time of its last update.
+        let mut read = |set| -> Result<Vec<_>, NetlinkError> {
+            let elements = table.read_elements(set)?.into_iter();
+            let oldest_ms = now_ms().saturating_sub(ELEMENT_TIMEOUT_MS);
+            Ok(elements.map(|element| (element.key, oldest_ms + element.remaining_ms)).collect())
+        };
+        for sets @ Sets { requests, replies, capacity } in [INTERNAL, EXTERNAL, OVERFLOW] {
+            for set in [requests, replies] {
+                let elements = read(set)?;
+                // Expired elements are not listed, but take up room until they are collected.
+                if sets != EXTERNAL && elements.len() >= capacity as usize * 9 / 10 {
+                    self.loss = Some("there were too many different clients, servers and ports");
+                }
+                for (key, at_ms) in elements {
+                    self.observations.extend(decode_element(family, &key, set == replies, at_ms));
+                }
+            }
+        }
+        for (key, at_ms) in read(DIALED)? {
+            self.dialed.extend(decode_dialed_element(family, &key, at_ms));
+        }
+        Ok(())
+    }
 }
 
-fn open_table(family: Family) -> Result<Table, NetlinkError> {
+/// Deletes the tables, and returns whether any existed.
+pub fn remove() -> Result<bool, NetlinkError> {
+    TableId::remove_ip_tables(tables::FLOWS)
+}
+
+fn table_id(family: Family) -> TableId {
+    TableId::ip(family, tables::FLOWS)
+}
+
+fn set_specs(family: Family) -> Vec<SetSpec> {
     let (ip, timeout) =
         (if family.is_ipv6() { IPV6 } else { IPV4 }, Duration::from_millis(ELEMENT_TIMEOUT_MS));
     let sets = [INTERNAL, EXTERNAL, OVERFLOW].into_iter().flat_map(|it| {
         [it.requests, it.replies].map(|name| {
-            SetSpec::new(name, &[ip, ip, PROTO, PORT], &[]).dynamic(it.capacity, Some(timeout))
+            SetSpec::new(name, &[ip, ip, PROTO, PORT], &[]).dynamic(it.capacity, timeout)
         })
     });
     let dialed = SetSpec::new(DIALED, &[ip, ip, PROTO, PORT, ip], &[]);
-    let sets = sets.chain([dialed.dynamic(INTERNAL.capacity, Some(timeout))]);
-    Table::open(family.af_number(), TABLE, sets.collect())
+    sets.chain([dialed.dynamic(INTERNAL.capacity, timeout)]).collect()
 }
 
 fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
@@ -136,9 +149,11 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
     let requests = cidrs().map(|it| rule().source(it).goto(INTERNAL.requests));
     let replies = cidrs().map(|it| rule().destination(it).goto(INTERNAL.replies));
     let mut chains = vec![
-        ChainSpec::new("postrouting", [from_pod(), rule().oif_group(POD_GROUP).goto("pod")])
-            .with_hook("filter", NF_INET_POST_ROUTING, POSTROUTING_PRIORITY),
-        ChainSpec::new("input", [from_pod()]).with_hook("filter", NF_INET_LOCAL_IN, INPUT_PRIORITY),
+        ChainSpec::at(
+            Stage::FlowsPostrouting,
+            [from_pod(), rule().oif_group(POD_GROUP).goto("pod")],
+        ),
+        ChainSpec::at(Stage::FlowsInput, [from_pod()]),
         ChainSpec::new(
             "pod",
             [

@@ -4,21 +4,20 @@
 //! of selected and unknown pods. These rules may outlive the agent, so they pass unknown pods.
 
 use ipnet::IpNet;
-use weft_dataplane::NO_EGRESS_IP_PRIORITY;
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::table::{ChainSpec, Table};
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::signals::NO_EGRESS_IP_PRIORITY;
+use weft_nftables::set::SetNames;
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP};
 
 use super::sets::{NODES, POD_CLASSES};
 use crate::plan::egress::{DEFAULT_CLASS, SourceNat};
 
-/// Chain priority before all masquerading. The first NAT decision wins.
-const PRIORITY_BEFORE_MASQUERADE: i32 = NF_IP_PRI_NAT_SRC - 10;
-
 pub(super) fn egress_chains(
-    table: &Table,
+    names: &SetNames,
     family: Family,
     all: &[SourceNat],
     exempt_cidrs: &[IpNet],
@@ -35,23 +34,17 @@ pub(super) fn egress_chains(
     classify.extend([
         Rule::default()
             .load_address(false, family, REG)
-            .lookup(&table.set_name(NODES), REG, None)
+            .lookup(&names.get(NODES), REG, None)
             .verdict(NF_ACCEPT, None),
         Rule::default()
             .load_iif(REG)
-            .lookup(&table.set_name(POD_CLASSES), REG, Some(REG))
+            .lookup(&names.get(POD_CLASSES), REG, Some(REG))
             .store_priority()
             .goto("egress-class"),
     ]);
     let leaving = Rule::default().iif_group(POD_GROUP).not_oif_prefix(BRIDGE).goto("egress");
-    let mut chains = vec![
-        ChainSpec::new("postrouting", [leaving]).with_hook(
-            "nat",
-            NF_INET_POST_ROUTING,
-            PRIORITY_BEFORE_MASQUERADE,
-        ),
-        ChainSpec::new("egress", classify),
-    ];
+    let mut chains =
+        vec![ChainSpec::at(Stage::EgressIp, [leaving]), ChainSpec::new("egress", classify)];
     let in_class = |class| Rule::default().has_priority(class).set_priority(0);
     let mut dispatch = vec![in_class(DEFAULT_CLASS).verdict(NF_ACCEPT, None)];
     let (own, other_family): (Vec<&SourceNat>, Vec<_>) =

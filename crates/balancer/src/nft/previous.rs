@@ -10,7 +10,7 @@ use std::time::Instant;
 use weft_layer2::NodeKey;
 use weft_netlink::codec::ip;
 use weft_netlink::socket::NetlinkError;
-use weft_nftables::table::Table;
+use weft_nftables::table::{Table, TableId};
 use weft_proto::Family;
 
 use super::TABLE;
@@ -37,7 +37,7 @@ impl PreviousRules {
     pub(crate) fn read() -> Result<Self, NetlinkError> {
         let mut rules = Self::default();
         for family in Family::ALL {
-            let mut table = Table::open(family.af_number(), TABLE, Vec::new())?;
+            let mut table = Table::open(TableId::ip(family, TABLE))?;
             let keys = table.read_keys_of_all_generations(CLAIMED)?;
             rules.claimed.extend(keys.iter().filter_map(|key| ip(key)));
             rules.classifies_pods |= !table.read_keys_of_all_generations(POD_CLASSES)?.is_empty();

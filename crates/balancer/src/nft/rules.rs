@@ -24,10 +24,13 @@ use weft_layer2::NodeKey;
 use weft_netlink::codec::octets;
 use weft_netlink::conntrack::uapi::IPS_NAT_MASK;
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::table::{ChainSpec, Table};
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::signals::{RELAY_MARK, RELAYED_MARK};
+use weft_nftables::set::SetNames;
 use weft_proto::Family;
-use weft_proto::names::{POD_GROUP, RELAY_MARK, VXLAN};
+use weft_proto::names::{POD_GROUP, VXLAN};
 
 use super::egress_rules::egress_chains;
 use super::sets::*;
@@ -37,14 +40,6 @@ use crate::plan::egress::SourceNat;
 /// All nodes and versions must use the same seed to choose a node.
 const NODE_HASH_SEED: u32 = u32::from_be_bytes(*b"weft");
 const ENDPOINT_HASH_SEED: u32 = NODE_HASH_SEED + 1;
-/// Replaces [`RELAY_MARK`] on a packet whose sender cannot reach the chosen node directly. This node
-/// then treats the packet as if it came from the client. It uses a subset of that mark's bits, which
-/// other software leaves free.
-const RELAYED_MARK: u32 = RELAY_MARK & !0x08;
-/// Chain priority before the DNAT of kube-proxy and of weft's service proxy.
-const PRIORITY_BEFORE_PROXIES: i32 = NF_IP_PRI_NAT_DST - 20;
-/// Priority of a NAT chain that sees only packets that no other software has translated.
-const PRIORITY_LAST_DNAT: i32 = 1;
 const ICMP_HEADER_LEN: u32 = 8;
 const DPORT_OFFSET: u32 = 2;
 const ICMP_ID_OFFSET: u32 = 4;
@@ -74,7 +69,7 @@ impl Headers {
 }
 
 pub(super) struct RuleBuilder<'a> {
-    pub table: &'a Table,
+    pub names: &'a SetNames,
     pub family: Family,
     pub me: NodeKey,
 }
@@ -86,20 +81,13 @@ impl RuleBuilder<'_> {
         inputs: &RuleInputs<'_>,
         prefix_lens: &BTreeSet<u8>,
     ) -> Vec<ChainSpec> {
-        let filter = |name, hook, priority, rule| {
-            ChainSpec::new(name, [rule]).with_hook("filter", hook, priority)
-        };
+        let filter = |stage, rule| ChainSpec::at(stage, [rule]);
         let relayed = self.to_any_of(rule().has_mark(RELAY_MARK), ADDRESSES).set_mark(RELAYED_MARK);
         let mut chains = vec![
-            filter("relayed", NF_INET_PRE_ROUTING, NF_IP_PRI_RAW_BEFORE_DEFRAG - 1, relayed),
-            filter(
-                "prerouting",
-                NF_INET_PRE_ROUTING,
-                NF_IP_PRI_MANGLE,
-                self.to_any_of(rule(), ADDRESSES).goto("inbound"),
-            ),
+            filter(Stage::BalancerRelayed, relayed),
+            filter(Stage::BalancerInbound, self.to_any_of(rule(), ADDRESSES).goto("inbound")),
             // An untranslated packet would loop between this node and the router.
-            filter("forward", NF_INET_FORWARD, 0, discard(self.to_any_of(rule(), CLAIMED))),
+            filter(Stage::BalancerForward, discard(self.to_any_of(rule(), CLAIMED))),
             self.inbound_chain(),
             self.icmp_error_chain(),
             self.source_ranges_chain(prefix_lens),
@@ -111,7 +99,7 @@ impl RuleBuilder<'_> {
         );
         chains.extend(self.send_chains(inputs.mtu));
         chains.extend(self.nat_chains(inputs.overlay));
-        chains.extend(egress_chains(self.table, self.family, inputs.egress, &inputs.exempt_cidrs));
+        chains.extend(egress_chains(self.names, self.family, inputs.egress, &inputs.exempt_cidrs));
         chains
     }
 
@@ -243,11 +231,7 @@ impl RuleBuilder<'_> {
                 .is_in(udp().load_original_daddr(self.family, REG), ADDRESSES)
                 .plain_original_direction();
             let restore = rerouted.load_original_daddr(self.family, REG).store_ipv4_destination();
-            chains.push(ChainSpec::new("restore-destination", [restore]).with_hook(
-                "filter",
-                NF_INET_POST_ROUTING,
-                NF_IP_PRI_NAT_SRC + 1,
-            ));
+            chains.push(ChainSpec::at(Stage::RestoreDestination, [restore]));
         }
         // Dropping the original keeps it out of conntrack, which would see only one direction.
         rules.extend([load_gateway(rule()).duplicate_via(REG), discard(rule())]);
@@ -272,26 +256,12 @@ impl RuleBuilder<'_> {
             rule().reject_with_reset(),
             rule().reject_port_unreachable_in(self.family),
         ]);
-        let entry = |name, hook, priority, set, next| {
-            ChainSpec::new(name, [self.to_any_of(rule(), set).goto(next)])
-                .with_hook("nat", hook, priority)
-        };
+        let entry =
+            |stage, set, next| ChainSpec::at(stage, [self.to_any_of(rule(), set).goto(next)]);
         [
-            entry(
-                "prerouting-dnat",
-                NF_INET_PRE_ROUTING,
-                PRIORITY_BEFORE_PROXIES,
-                ADDRESSES,
-                "translate",
-            ),
-            entry(
-                "prerouting-unserved",
-                NF_INET_PRE_ROUTING,
-                PRIORITY_LAST_DNAT,
-                CLAIMED,
-                "unserved",
-            ),
-            entry("output-unserved", NF_INET_LOCAL_OUT, PRIORITY_LAST_DNAT, CLAIMED, "unserved"),
+            entry(Stage::BalancerDnat, ADDRESSES, "translate"),
+            entry(Stage::BalancerPreroutingUnserved, CLAIMED, "unserved"),
+            entry(Stage::BalancerOutputUnserved, CLAIMED, "unserved"),
             ChainSpec::new(
                 "translate",
                 [accept(rule().iif_group(POD_GROUP))].into_iter().chain(translate),
@@ -353,11 +323,11 @@ impl RuleBuilder<'_> {
     }
 
     fn is_in(&self, key: Rule, set: &str) -> Rule {
-        key.lookup(&self.table.set_name(set), REG, None)
+        key.lookup(&self.names.get(set), REG, None)
     }
 
     fn lookup(&self, key: Rule, map: &str) -> Rule {
-        key.lookup(&self.table.set_name(map), REG, Some(REG))
+        key.lookup(&self.names.get(map), REG, Some(REG))
     }
 
     /// Loads the virtual IP, the protocol and the Service's port.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use weft_layer2::NodeKey;
 use weft_netlink::codec::{ifname, octets};
-use weft_nftables::table::{Element, SetSpec};
+use weft_nftables::layout::signals::NODE_NUMBER_MASK;
+use weft_nftables::set::{Element, SetSpec};
 use weft_nftables::types::{CLASSID, IFNAME, IPV4, IPV6, MARK, PORT, PROTO};
 use weft_proto::Family;
 
@@ -79,9 +80,9 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         by_frontend(RING, &[CLASSID], &[]),
         by_frontend(SUCCESSORS, &[], &[CLASSID]),
         by_frontend(SEARCH_ENDS, &[CLASSID], &[]),
-        by_flow(FLOWS, &[CLASSID]).dynamic(MAX_FLOWS, Some(FLOW_TIMEOUT)),
-        by_flow(ORPHANS, &[]).dynamic(MAX_ORPHANS, Some(ORPHAN_TIMEOUT)),
-        by_flow(RECENT_ORPHANS, &[]).dynamic(MAX_ORPHANS, Some(ORPHAN_GRACE_PERIOD)),
+        by_flow(FLOWS, &[CLASSID]).dynamic(MAX_FLOWS, FLOW_TIMEOUT),
+        by_flow(ORPHANS, &[]).dynamic(MAX_ORPHANS, ORPHAN_TIMEOUT),
+        by_flow(RECENT_ORPHANS, &[]).dynamic(MAX_ORPHANS, ORPHAN_GRACE_PERIOD),
         SetSpec::new(PORT_BLOCKS, &[ip, PORT], &[CLASSID]),
         SetSpec::new(POD_CLASSES, &[IFNAME], &[CLASSID]),
         SetSpec::new(NODES, &[ip], &[]),
@@ -89,7 +90,7 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
 }
 
 pub(super) fn node_number(node: NodeKey) -> u32 {
-    (node.score(0) >> 33) as u32
+    (node.score(0) >> 33) as u32 & NODE_NUMBER_MASK
 }
 
 pub(super) fn encode_node(node: NodeKey) -> [u8; 4] {

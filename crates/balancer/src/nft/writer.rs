@@ -1,80 +1,52 @@
-//! Writes the table of one IP family, and notices when another program changes it.
+//! Writes the table of one IP family.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Instant;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_layer2::NodeKey;
 use weft_netlink::conntrack::{self, Filter};
-use weft_netlink::events::{Events, Source};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_nftables::batch::is_for_table;
-use weft_nftables::table::{Element, Table};
+use weft_nftables::layout::tables;
+use weft_nftables::managed::{ManagedTable, TRANSACTION_ELEMENTS};
+use weft_nftables::set::Element;
+use weft_nftables::table::TableId;
 use weft_proto::Family;
 
 use super::rules::{RuleBuilder, RuleInputs};
 use super::sets::{frontend_elements, set_specs};
 use crate::plan::frontends::{BackendChange, Backends, Frontend};
 
-pub(crate) const TABLE: &str = "weft-lb";
-/// Number of elements at which a transaction is committed. A larger one would delay a pod's ADD.
-const TRANSACTION_ELEMENTS: usize = 512;
+pub(crate) const TABLE: &str = tables::BALANCER;
 
 pub(crate) type Frontends = BTreeMap<Frontend, Rc<Backends>>;
-
-/// The contents of the kernel's sets.
-#[derive(Default)]
-struct Installed {
-    frontends: Frontends,
-    shared: BTreeSet<Element>,
-}
 
 pub(crate) struct TableWriter {
     pub family: Family,
     me: NodeKey,
-    table: Table,
-    events: Events,
-    /// `None` if the table must be rebuilt, or does not exist.
-    installed: Option<Installed>,
-    is_damaged: bool,
+    table: ManagedTable,
+    /// The frontends in the kernel's sets. `None` after an error, and without a table.
+    installed: Option<Frontends>,
     /// The UDP frontends whose conntrack entries may lead to a removed endpoint.
     stale_udp: BTreeSet<Frontend>,
 }
 
 impl TableWriter {
     pub(crate) fn open(family: Family, me: NodeKey) -> Result<Self, NetlinkError> {
-        let table = Table::open(family.af_number(), TABLE, set_specs(family))?;
-        Ok(Self {
-            family,
-            me,
-            table,
-            events: Events::open(Source::Nftables)?,
-            installed: None,
-            is_damaged: false,
-            stale_udp: BTreeSet::new(),
-        })
+        let table = ManagedTable::adopt(TableId::ip(family, TABLE), set_specs(family))?;
+        Ok(Self { family, me, table, installed: None, stale_udp: BTreeSet::new() })
     }
 
-    /// Reads the notifications, and returns true if another program has changed the table.
-    pub(crate) fn is_damaged(&mut self) -> bool {
-        let mut saw_change = false;
-        let may_have_changed = self.events.drain(&[self.table.port()], |_, payload| {
-            saw_change |=
-                payload.first() == Some(&self.family.af_number()) && is_for_table(payload, TABLE);
-            saw_change
-        });
-        // Large changes to any table overflow the queue. Rebuilding would overflow the others'.
-        self.is_damaged |= saw_change
-            || may_have_changed
-                && self.installed.is_some()
-                && self.table.has_all_rules() != Ok(true);
-        self.is_damaged
+    /// Returns true if another program has changed the table, and the backoff has ended.
+    pub(crate) fn is_repair_due(&mut self) -> bool {
+        self.table.detect_damage().is_some_and(|at| at <= Instant::now())
     }
 
     /// Deletes the table, and returns whether it existed.
     pub(crate) fn remove(&mut self) -> Result<bool, NetlinkError> {
-        (self.installed, self.is_damaged) = (None, false);
+        self.installed = None;
         self.table.remove()
     }
 
@@ -85,22 +57,19 @@ impl TableWriter {
         shared: BTreeSet<Element>,
         inputs: &RuleInputs<'_>,
     ) -> Result<(), NetlinkError> {
-        let is_damaged = std::mem::take(&mut self.is_damaged);
-        let installed = match self.installed.take().filter(|_| !is_damaged) {
-            Some(installed) => installed,
-            None => self.table.begin_rebuild().map(|()| Installed::default())?,
-        };
-        self.write_frontends(&installed.frontends, &frontends)?;
-        self.table.replace_elements(&installed.shared, &shared)?;
-        let prefix_lens = frontends
-            .values()
-            .flat_map(|it| it.source_ranges.iter().flatten())
-            .map(IpNet::prefix_len)
-            .collect();
-        let chains = RuleBuilder { table: &self.table, family: self.family, me: self.me }
-            .chains(inputs, &prefix_lens);
-        self.table.set_chains(chains)?;
-        self.installed = Some(Installed { frontends, shared });
+        let mut installed = self.installed.take().unwrap_or_default();
+        if self.table.needs_rebuild() {
+            self.table.begin_rebuild()?;
+            installed.clear();
+        }
+        self.write_frontends(&installed, &frontends)?;
+        let ranges =
+            frontends.values().flat_map(|backends| backends.source_ranges.iter().flatten());
+        let prefix_lens = ranges.map(IpNet::prefix_len).collect();
+        let (family, me) = (self.family, self.me);
+        self.table
+            .sync(shared, |names| RuleBuilder { names, family, me }.chains(inputs, &prefix_lens))?;
+        self.installed = Some(frontends);
         Ok(())
     }
 
@@ -113,13 +82,11 @@ impl TableWriter {
         // If two Services have the same frontend, only the backends of one are installed.
         let (old, new): (Frontends, Frontends) = changes
             .iter()
-            .filter(|it| {
-                installed.frontends.get(&it.frontend).is_some_and(|own| Rc::ptr_eq(own, &it.old))
-            })
+            .filter(|it| installed.get(&it.frontend).is_some_and(|own| Rc::ptr_eq(own, &it.old)))
             .map(|it| ((it.frontend, it.old.clone()), (it.frontend, it.new.clone())))
             .unzip();
         self.write_frontends(&old, &new)?;
-        installed.frontends.extend(new);
+        installed.extend(new);
         self.installed = Some(installed);
         Ok(())
     }
@@ -139,8 +106,6 @@ impl TableWriter {
             if before.len().max(after.len()) >= TRANSACTION_ELEMENTS {
                 self.table
                     .replace_elements(&std::mem::take(&mut before), &std::mem::take(&mut after))?;
-                // Every element causes a notification, so the queue would overflow.
-                self.is_damaged();
             }
         }
         self.table.replace_elements(&before, &after)
@@ -158,7 +123,6 @@ impl TableWriter {
                 Frontend { address: entry.original.destination, protocol: entry.original.protocol };
             if self.stale_udp.contains(&frontend)
                 && installed
-                    .frontends
                     .get(&frontend)
                     .is_none_or(|it| !it.serving.contains(&entry.reply.source))
             {

@@ -20,7 +20,8 @@ use weft_netlink::uapi::IPPROTO_UDP;
 
 use super::flows::Flows;
 use super::handover::read_conntrack_sysctl;
-use crate::firewall::fast_path::{LABEL_BYPASSED, LABEL_REVIVED, LABELS_RESET};
+use crate::firewall::fast_path::LABELS_RESET;
+use weft_nftables::layout::signals::{LABEL_BYPASSED, LABEL_REVIVED};
 
 /// TCP tracking flags to clear in a conntrack entry whose packets bypassed conntrack. With
 /// `MAXACK_SET`, conntrack would validate a RST against an outdated ACK number. The flags mostly

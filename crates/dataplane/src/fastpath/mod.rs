@@ -36,11 +36,11 @@ pub use self::handover::{FlowHistory, FlowKey};
 use self::loading::{LoadState, Programs};
 use self::slow_path::{ObserverDetector, SlowPathDevices};
 use crate::DataplaneConfig;
-use crate::firewall::fast_path::{LEARN_PRIORITY, is_supported};
-use crate::firewall::first_packet::HANDOVER_QUEUE;
+use crate::firewall::fast_path::is_supported;
 use crate::model::Observed;
 use crate::netlink::add_clsact_qdisc;
 use crate::tunnels::TUNNEL_TTL;
+use weft_nftables::layout::signals::{HANDOVER_QUEUE, LEARN_PRIORITY};
 
 /// Minimum age of a pod's veth before the agent adds a missing `clsact` qdisc. Until then, chained
 /// CNI plugins may still be running, and `bandwidth` fails if the qdisc exists.

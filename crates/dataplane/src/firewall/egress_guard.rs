@@ -10,23 +10,18 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use weft_netlink::codec::{ifname, octets};
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::signals::NO_EGRESS_IP_PRIORITY;
 use weft_nftables::types::{IFNAME, IPV4, IPV6, PORT, PROTO, concat};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP};
 
-use super::spec::{AddRule, ChainSpec, ElementKey, Elements, SetSpec, Table, set};
+use super::spec::{AddRule, ElementKey, Elements, SetSpec, Table, set};
 
-/// The tc priority with which the load balancer's rules let a packet pass the guard: the pod's
-/// EgressIP does not cover its destination. A pod cannot set it, because its veth resets the priority.
-pub const NO_EGRESS_IP_PRIORITY: u32 = 6785 << 16;
-/// Chain priority after the SNAT to egress IPs, and before all masquerading. A NAT chain sees only
-/// the connections that no earlier one has translated.
-const PRIORITY_AFTER_EGRESS_IPS: i32 = NF_IP_PRI_NAT_SRC - 5;
-const PRIORITY_AFTER_SNAT: i32 = NF_IP_PRI_NAT_SRC + 2;
-
-const HOLD_CHAIN: &str = "egress-guard";
-const ROUTER_CHAIN: &str = "router-guard";
+const HOLD_CHAIN: &str = Stage::EgressGuard.chain();
+const ROUTER_CHAIN: &str = Stage::RouterGuard.chain();
 
 /// The sets of the guard. They exist only while it has rules.
 pub(super) const SETS: &[SetSpec] = &[
@@ -129,15 +124,14 @@ impl GuardRules {
     }
 
     pub(super) fn chains(&self) -> Vec<ChainSpec> {
-        let mut chains: Vec<ChainSpec> =
-            self.held_families.iter().map(|family| (names(*family).chain, None)).collect();
+        let by_family =
+            self.held_families.iter().map(|family| ChainSpec::new(names(*family).chain, []));
+        let mut chains = Vec::from_iter(by_family);
         if self.holds_new_pods() {
-            chains
-                .push((HOLD_CHAIN, Some(("nat", NF_INET_POST_ROUTING, PRIORITY_AFTER_EGRESS_IPS))));
+            chains.push(ChainSpec::at(Stage::EgressGuard, []));
         }
         if self.has_routers() {
-            chains
-                .push((ROUTER_CHAIN, Some(("filter", NF_INET_POST_ROUTING, PRIORITY_AFTER_SNAT))));
+            chains.push(ChainSpec::at(Stage::RouterGuard, []));
         }
         chains
     }

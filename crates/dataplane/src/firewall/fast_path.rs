@@ -12,6 +12,9 @@ use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::{NFPROTO_INET, NFT_JUMP, NFT_RETURN};
 use weft_nftables::expr::Rule;
 use weft_nftables::fib;
+use weft_nftables::layout::signals::{
+    LABEL_BYPASSED, LABEL_CLIENT_RESET, LABEL_REVIVED, LABEL_SERVER_RESET, LEARN_PRIORITY,
+};
 use weft_proto::names::BRIDGE;
 
 use super::spec::AddRule;
@@ -24,21 +27,7 @@ pub(super) const CHAIN: &str = "busy";
 /// keep those that end with a RST for minutes.
 const BUSY_PACKET_THRESHOLD: u64 = 32;
 
-/// The tc priority of a packet whose flow the fast path may learn. The `learn` program resets it.
-/// On an interface without that program, qdiscs treat this unknown class (`1a80:0`) like priority
-/// 0.
-pub(crate) const LEARN_PRIORITY: u32 = 6784 << 16;
-
-/// Conntrack label: packets may have taken the fast path and bypassed conntrack. The agent clears
-/// this label and the following ones when it corrects the entry.
-pub(crate) const LABEL_BYPASSED: u128 = 1 << 120;
-/// Conntrack labels: the client or the server, respectively, has sent a RST.
-const LABEL_CLIENT_RESET: u128 = 1 << 121;
-const LABEL_SERVER_RESET: u128 = 1 << 122;
 pub(crate) const LABELS_RESET: u128 = LABEL_CLIENT_RESET | LABEL_SERVER_RESET;
-/// Conntrack label: the sender of a TCP RST has sent something else since. Either the RST was
-/// spurious, or a new connection reuses the entry.
-pub(crate) const LABEL_REVIVED: u128 = 1 << 123;
 
 /// Adds the rules that select connections for the fast path.
 pub(super) fn add_rules(add: &mut AddRule<'_>) {

@@ -7,24 +7,16 @@ use weft_netlink::uapi::*;
 use weft_nftables::expr::Rule;
 use weft_nftables::expr::queue::QueueExpression;
 use weft_nftables::fib;
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::signals::{HANDOVER_QUEUE, LEARN_PRIORITY};
 use weft_proto::names::BRIDGE;
 
-use super::fast_path::LEARN_PRIORITY;
-use super::spec::{AddRule, ChainSpec};
+use super::spec::AddRule;
 
-/// The netfilter queue in which packets wait until their connection has a conntrack entry.
-pub(crate) const HANDOVER_QUEUE: u16 = 6784;
 /// The tc priority of a packet that opens a connection whose path the fast path may learn.
 pub const FIRST_REQUEST_PRIORITY: u32 = tc_priority(Signal::FirstRequest);
-/// The priority of the postrouting chain that selects such packets. It runs late, to see SNAT and
-/// the marks of other software.
-pub const SELECTION_CHAIN_PRIORITY: i32 = 250;
 
-pub(super) const CHAINS: &[ChainSpec] = &[
-    // This runs after fragment reassembly, and before other software's raw rules and conntrack.
-    ("handover", Some(("filter", NF_INET_PRE_ROUTING, NF_IP_PRI_RAW - 50))),
-    ("first-packets", Some(("filter", NF_INET_POST_ROUTING, SELECTION_CHAIN_PRIORITY))),
-];
+pub(super) const STAGES: [Stage; 2] = [Stage::Handover, Stage::FirstPackets];
 
 pub(crate) const fn tc_priority(signal: Signal) -> u32 {
     LEARN_PRIORITY + signal as u32

@@ -7,7 +7,8 @@
 use weft_netlink::uapi::{IPPROTO_UDP, NF_ACCEPT, NF_DROP, NFT_GOTO};
 use weft_nftables::expr::Rule;
 use weft_nftables::fib;
-use weft_proto::names::{RELAY_MARK, RELAY_VNI, VXLAN};
+use weft_nftables::layout::signals::RELAY_MARK;
+use weft_proto::names::{RELAY_VNI, VXLAN};
 
 use super::spec::AddRule;
 

@@ -5,13 +5,16 @@ pub(crate) mod host_ports_only;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use weft_nftables::chain::ChainSpec;
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::signals::{KUBE_MARK_MASQ, RELAY_MARK};
 use weft_proto::Family;
 use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ, POD_GROUP, RELAY_MARK, VXLAN, WIREGUARD};
+use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 
 use super::egress_guard::GuardRules;
-use super::spec::{AddRule, ChainSpec, ElementKey, Elements, RuleSpec, Ruleset, SETS, net};
+use super::spec::{AddRule, ElementKey, Elements, Ruleset, SETS, net};
 use crate::DataplaneConfig;
 use crate::desired::condition;
 use crate::firewall::{anti_spoofing, egress, fast_path, first_packet, relay, traffic};
@@ -20,37 +23,22 @@ use weft_netlink::codec::{ip, octets};
 use weft_netlink::uapi::*;
 use weft_nftables::expr::nat::PortSelection;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::types::{Chain, Hook, SetType};
+use weft_nftables::types::SetType;
 use weft_proto::settings::EncryptionMode;
 
-/// Priority that runs before defragmentation (-400). Otherwise a pod could send fragments with
-/// another pod's address to corrupt or extend that pod's packets.
-const PRIORITY_BEFORE_DEFRAG: i32 = NF_IP_PRI_RAW_BEFORE_DEFRAG;
-/// Priority offset that runs weft's NAT chains after those of other software, because the first NAT
-/// decision wins. A service may use an address of this node, as with the k3s load balancer, and
-/// pods may be assigned an egress address. At equal priority, the most recently created chain would
-/// run first.
-const NAT_PRIORITY_OFFSET: i32 = 1;
-const CHAINS: &[ChainSpec] = &[
-    ("guard", Some(("filter", 0, PRIORITY_BEFORE_DEFRAG))),
-    ("local", Some(("filter", 3, NF_IP_PRI_RAW))),
-    ("arriving", Some(("filter", 1, NF_IP_PRI_RAW))),
-    ("forward", Some(("filter", 2, 0))),
-    ("clamp", None),
-    ("relayed", None),
-    ("reentering", None),
-    // NAT chains only see the first packet of a connection and cost other packets nothing.
-    ("marked", Some(("nat", 4, 100 - 1))),
-    ("postrouting", Some(("nat", 4, 100 + NAT_PRIORITY_OFFSET))),
-    ("outside", None),
+const STAGES: [Stage; 6] = [
+    Stage::AntiSpoofing,
+    Stage::Input,
+    Stage::Forward,
+    Stage::Output,
+    Stage::MarkedSnat,
+    Stage::Masquerade,
 ];
-/// Chains that exist only while host ports are in use, because every packet traverses all base
-/// chains of its hook.
-const HOST_PORT_CHAINS: &[ChainSpec] = &[
-    ("prerouting", Some(("nat", 0, -100 + NAT_PRIORITY_OFFSET))),
-    ("output", Some(("nat", 3, -100 + NAT_PRIORITY_OFFSET))),
-    ("hostports", None),
-];
+/// The chains that base chains jump to. Some of them can be empty.
+const REGULAR_CHAINS: [&str; 4] = ["clamp", "relayed", "reentering", "outside"];
+/// These exist only while host ports are in use, because every packet traverses all base chains of
+/// its hook.
+const HOST_PORT_STAGES: [Stage; 2] = [Stage::HostPortPrerouting, Stage::HostPortOutput];
 
 /// The inputs of the ruleset, excluding pods.
 #[derive(Debug, Clone, Copy)]
@@ -86,61 +74,56 @@ impl RulesetParams<'_> {
 /// Each rule starts with the cheapest match that rejects most packets: header bytes first, then
 /// numbers, then interface names (see `expr.rs` for why).
 pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
-    let RulesetParams { ranges, host_ports, .. } = params;
-    let mut out = Ruleset::default();
-    let more: &[ChainSpec] = if host_ports { HOST_PORT_CHAINS } else { &[] };
-    let busy = params.config.fast_path.then_some(&(fast_path::CHAIN, None));
-    let has_exemptions = !params.config.no_masquerade_cidrs.is_empty();
-    let invalid = has_exemptions.then_some(&(egress::INVALID_CHAIN, None));
-    let queue = params.config.handover_queue;
-    let first_packets = if queue.is_some() { first_packet::CHAINS } else { &[] };
-    let guards = params.guard.chains();
-    let optional = more.iter().chain(busy).chain(invalid).chain(first_packets).chain(&guards);
-    for (name, hook) in CHAINS.iter().chain(optional) {
-        let hook =
-            hook.map(|(kind, hook, priority)| Hook { kind: kind.to_owned(), hook, priority });
-        let chain = Chain { hook, rules: Vec::new() };
-        out.table.chains.insert((*name).to_owned(), chain);
+    let mut stages = Vec::from(STAGES);
+    if params.host_ports {
+        stages.extend(HOST_PORT_STAGES);
     }
+    if params.config.handover_queue.is_some() {
+        stages.extend(first_packet::STAGES);
+    }
+    let mut chains = params.guard.chains();
+    chains.extend(stages.into_iter().map(|stage| ChainSpec::at(stage, [])));
+    chains.extend(REGULAR_CHAINS.map(|name| ChainSpec::new(name, [])));
+    if !params.config.no_masquerade_cidrs.is_empty() {
+        chains.push(ChainSpec::new(egress::INVALID_CHAIN, []));
+    }
+    let mut out = Ruleset::new(chains, |add| add_rules(params, add));
     for spec in SETS.iter().chain(traffic::SETS).chain(params.guard.sets()) {
         let kind = SetType { key: spec.key_len(), data: spec.data_len };
         out.table.sets.insert(spec.name.to_owned(), kind);
     }
-    let mut add = |chain, rule: Rule| {
-        let spec = RuleSpec { chain, expressions: rule.build() };
-        if let Some(chain) = out.table.chains.get_mut(chain) {
-            chain.rules.push(spec.fingerprint());
-        }
-        out.rules.push(spec);
-    };
-    notrack_tunnels(params, &mut add);
-    anti_spoofing::add_rules(&mut add);
-    drop_forged(params, &mut add);
+    out
+}
+
+fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
+    let RulesetParams { ranges, host_ports, .. } = params;
+    notrack_tunnels(params, add);
+    anti_spoofing::add_rules(add);
+    drop_forged(params, add);
     if params.config.encryption == EncryptionMode::Require {
         // Pods on nodes that have not migrated yet arrive through the previous CNI plugin's
         // devices.
         let guarded = if params.config.previous_cni.is_some() { &[] } else { ranges };
-        drop_unencrypted(params.config.vxlan_port, guarded, &mut add);
+        drop_unencrypted(params.config.vxlan_port, guarded, add);
     }
     if params.config.encryption != EncryptionMode::Off {
-        drop_wireguard_loop(params.config.vxlan_port, &mut add);
+        drop_wireguard_loop(params.config.vxlan_port, add);
     }
     if params.config.detours {
-        relay::add_rules(params.config.vxlan_port, &mut add);
-        traffic::add_rules(params.config.vxlan_port, params.underlay, &mut add);
+        relay::add_rules(params.config.vxlan_port, add);
+        traffic::add_rules(params.config.vxlan_port, params.underlay, add);
     }
-    add_filter_rules(params, &mut add);
-    if let Some(queue) = queue {
-        first_packet::add_rules(queue, &mut add);
+    add_filter_rules(params, add);
+    if let Some(queue) = params.config.handover_queue {
+        first_packet::add_rules(queue, add);
     }
     if host_ports {
-        add_host_port_rules(params.node_addresses, params.overlay, &mut add);
+        add_host_port_rules(params.node_addresses, params.overlay, add);
     }
-    params.guard.add_rules(&[ranges, &params.config.no_masquerade_cidrs].concat(), &mut add);
-    snat_kube_proxy_marked(params.overlay, &mut add);
-    egress::masquerade(ranges, params.tunnel_ports().collect(), params.config, &mut add);
-    egress::masquerade_into_tunnel(ranges, &mut add);
-    out
+    params.guard.add_rules(&[ranges, &params.config.no_masquerade_cidrs].concat(), add);
+    snat_kube_proxy_marked(params.overlay, add);
+    egress::masquerade(ranges, params.tunnel_ports().collect(), params.config, add);
+    egress::masquerade_into_tunnel(ranges, add);
 }
 
 /// Drops packets to the VXLAN port that a pod or a local process created, because their payload

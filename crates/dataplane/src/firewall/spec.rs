@@ -4,29 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::batch;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::Rule;
 use weft_nftables::types::{Chain, IPV4, IPV6, PORT, PROTO, SetType, concat};
-
-/// An nftables rule.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RuleSpec {
-    /// Name of the rule's chain.
-    pub chain: &'static str,
-    /// Encoded expressions.
-    pub expressions: Vec<u8>,
-}
-
-impl RuleSpec {
-    /// Returns a fingerprint of the expressions. An edited or foreign rule has a different
-    /// fingerprint or none.
-    pub(crate) fn fingerprint(&self) -> String {
-        batch::rule_fingerprint(&self.expressions)
-    }
-}
-
-/// A chain's name and, for a base chain, its (type, hook, priority).
-pub(super) type ChainSpec = (&'static str, Option<(&'static str, u32, i32)>);
 
 /// Callback that appends a rule to a chain.
 pub(crate) type AddRule<'a> = dyn FnMut(&'static str, Rule) + 'a;
@@ -35,6 +15,8 @@ pub(crate) type AddRule<'a> = dyn FnMut(&'static str, Rule) + 'a;
 /// else by value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Table {
+    /// Whether the table has a flag, such as `dormant`, that takes it out of the packet path.
+    pub is_disabled: bool,
     /// Chains by name.
     pub chains: BTreeMap<String, Chain>,
     /// Sets and maps by name.
@@ -52,8 +34,23 @@ pub(crate) type Elements = BTreeMap<ElementKey, Vec<u8>>;
 pub(crate) struct Ruleset {
     /// Chains and sets.
     pub table: Table,
-    /// Rules, in order.
-    pub rules: Vec<RuleSpec>,
+    /// The chains with their rules, by name.
+    pub chains: BTreeMap<String, ChainSpec>,
+}
+
+impl Ruleset {
+    /// Builds a ruleset without sets from empty chains, and the rules that `add_rules` adds. A rule
+    /// for another chain creates it as a regular chain.
+    pub(super) fn new(chains: Vec<ChainSpec>, add_rules: impl FnOnce(&mut AddRule<'_>)) -> Self {
+        let by_name = chains.into_iter().map(|chain| (chain.name().to_owned(), chain));
+        let mut chains = BTreeMap::from_iter(by_name);
+        add_rules(&mut |name, rule| {
+            let chain = chains.entry(name.to_owned()).or_insert_with(|| ChainSpec::new(name, []));
+            chain.rules.push(rule.build());
+        });
+        let expected = chains.iter().map(|(name, chain)| (name.clone(), chain.expected()));
+        Self { table: Table { chains: expected.collect(), ..Table::default() }, chains }
+    }
 }
 
 /// The definition of a set or map. `key_type` and `data_type` are type numbers as `nft` uses them.

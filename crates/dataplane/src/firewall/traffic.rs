@@ -12,9 +12,10 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::IPPROTO_UDP;
 use weft_nftables::batch::for_each_element;
 use weft_nftables::expr::{REG, Rule};
+use weft_nftables::layout::signals::{PROBE_PRIORITY, RELAY_MARK};
+use weft_nftables::layout::tables::NFT_TABLE;
 use weft_nftables::types::{IPV4, IPV6};
 use weft_proto::Family;
-use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY, RELAY_MARK};
 
 use super::spec::{AddRule, SetSpec, set};
 

@@ -1,6 +1,9 @@
 //! Writes rulesets to the kernel in atomic batches, and reads them back.
 
-use weft_proto::names::NFT_TABLE;
+use weft_nftables::chain::Fingerprint;
+use weft_nftables::layout::tables::NFT_TABLE;
+use weft_nftables::table::TableId;
+use weft_nftables::verify::{Activity, Structure};
 
 use super::spec::{ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
 use super::{egress_guard, traffic};
@@ -8,8 +11,7 @@ use weft_netlink::codec::{Writer, attr, be32, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::batch::{
-    Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
-    read_chains, write_chain, write_table_query,
+    Batch, ElementChunks, attrs_for_table, for_each_element, ignore_enoent, write_table_query,
 };
 use weft_nftables::fib;
 use weft_nftables::types::{IFNAME, SetType};
@@ -43,20 +45,14 @@ pub(crate) fn replace(
     for (spec, id) in traffic::SETS.iter().zip(ids) {
         batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| {
             new_set(w, spec, id, DYNAMIC_SET_FLAGS);
-            w.nest(9, |w| w.attr_be32(1, traffic::MAX_SET_SIZE));
-            w.attr(11, &(traffic::RECENT_VTEP_TIMEOUT.as_secs() * 1000).to_be_bytes());
+            w.nest(NFTA_SET_DESC, |w| w.attr_be32(NFTA_SET_DESC_SIZE, traffic::MAX_SET_SIZE));
+            w.attr(
+                NFTA_SET_TIMEOUT,
+                &(traffic::RECENT_VTEP_TIMEOUT.as_secs() * 1000).to_be_bytes(),
+            );
         });
     }
-    for (name, chain) in &ruleset.table.chains {
-        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, chain.hook.as_ref()));
-    }
-    for rule in &ruleset.rules {
-        batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
-            w.attr_str(2, rule.chain);
-            w.nest(4, |w| w.raw(&rule.expressions));
-            w.attr(7, &encode_comment(&rule.fingerprint()));
-        });
-    }
+    batch.add_chains(ruleset.chains.values(), Fingerprint::Comment);
     put_elements(
         &mut batch,
         NFT_MSG_NEWSETELEM,
@@ -111,9 +107,9 @@ fn put_elements<'e>(
     let mut pieces = ElementChunks::new(kind, flags);
     for ((set, key), value) in elements {
         pieces.push(batch, set, |w| {
-            w.nest(1, |w| w.attr(1, key));
+            w.nest(NFTA_SET_ELEM_KEY, |w| w.attr(NFTA_DATA_VALUE, key));
             if !value.is_empty() {
-                w.nest(2, |w| w.attr(1, value));
+                w.nest(NFTA_SET_ELEM_DATA, |w| w.attr(NFTA_DATA_VALUE, value));
             }
         });
     }
@@ -123,15 +119,15 @@ fn put_elements<'e>(
 /// Writes a set definition. The kernel requires an `id` to look up a set within the transaction
 /// that creates it.
 fn new_set(w: &mut Writer, spec: &SetSpec, id: u32, flags: u32) {
-    w.attr_str(2, spec.name);
-    w.attr_be32(3, flags);
-    w.attr_be32(4, spec.key_type);
-    w.attr_be32(5, spec.key_len());
+    w.attr_str(NFTA_SET_NAME, spec.name);
+    w.attr_be32(NFTA_SET_FLAGS, flags);
+    w.attr_be32(NFTA_SET_KEY_TYPE, spec.key_type);
+    w.attr_be32(NFTA_SET_KEY_LEN, spec.key_len());
     if spec.data_len > 0 {
-        w.attr_be32(6, spec.data_type);
-        w.attr_be32(7, spec.data_len);
+        w.attr_be32(NFTA_SET_DATA_TYPE, spec.data_type);
+        w.attr_be32(NFTA_SET_DATA_LEN, spec.data_len);
     }
-    w.attr_be32(10, id);
+    w.attr_be32(NFTA_SET_ID, id);
     if spec.key_type == IFNAME {
         // Tell `nft list` that the key is in host byte order.
         w.attr(NFTA_SET_USERDATA, &[&[0, 4][..], &1_u32.to_ne_bytes()].concat());
@@ -145,7 +141,9 @@ pub(crate) fn observe(socket: &mut NetlinkSocket) -> Result<ObservedRules, Netli
 
 fn observe_once(socket: &mut NetlinkSocket) -> Result<ObservedRules, NetlinkError> {
     let mut out = ObservedRules::default();
-    out.table.chains = read_chains(socket, NFT_TABLE)?;
+    let Structure { activity, chains } = Structure::read(socket, TableId::inet(NFT_TABLE))?;
+    out.table.is_disabled = activity == Activity::Disabled;
+    out.table.chains = chains;
     if out.table.chains.is_empty() {
         return Ok(out);
     }
@@ -153,15 +151,24 @@ fn observe_once(socket: &mut NetlinkSocket) -> Result<ObservedRules, NetlinkErro
     ignore_enoent(socket.dump_nft(NFT_MSG_GETSET, ask, |_, payload| {
         let Some(body) = attrs_for_table(payload, NFT_TABLE) else { return };
         let number = |kind| attr(body, kind).and_then(be32).unwrap_or_default();
-        if let Some(name) = attr(body, 2).map(text) {
-            out.table.sets.insert(name, SetType { key: number(5), data: number(7) });
+        if let Some(name) = attr(body, NFTA_SET_NAME).map(text) {
+            out.table.sets.insert(
+                name,
+                SetType { key: number(NFTA_SET_KEY_LEN), data: number(NFTA_SET_DATA_LEN) },
+            );
         }
     }))?;
     let filled_by_agent = SETS.iter().chain(egress_guard::SETS);
     for spec in filled_by_agent.filter(|spec| out.table.sets.contains_key(spec.name)) {
         for_each_element(socket, NFT_TABLE, spec.name, |element| {
-            let Some(key) = attr(element, 1).and_then(|k| attr(k, 1)) else { return };
-            let value = attr(element, 2).and_then(|v| attr(v, 1)).unwrap_or_default();
+            let Some(key) =
+                attr(element, NFTA_SET_ELEM_KEY).and_then(|key| attr(key, NFTA_DATA_VALUE))
+            else {
+                return;
+            };
+            let value = attr(element, NFTA_SET_ELEM_DATA)
+                .and_then(|data| attr(data, NFTA_DATA_VALUE))
+                .unwrap_or_default();
             out.elements.insert((spec.name, key.to_vec()), value.to_vec());
         })?;
     }

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use weft_netlink::uapi::{
     NF_ACCEPT, NF_DROP, NFT_RETURN, XT_CONNTRACK_STATE_DNAT, XT_CONNTRACK_STATE_SNAT,
 };
+use weft_nftables::batch::rule_fingerprint;
 use weft_nftables::expr::Rule;
-use weft_proto::names::{BRIDGE, KUBE_MARK_MASQ};
-
-use crate::firewall::spec::RuleSpec;
+use weft_nftables::layout::signals::KUBE_MARK_MASQ;
+use weft_proto::names::BRIDGE;
 
 pub(super) const IPTABLES_CHAIN: &str = "FORWARD";
 /// The chain that accepts a packet unless it is from or to one of Docker's bridges. It exists only on
@@ -25,6 +25,19 @@ pub enum Accepted {
     Pods,
     /// Also Service traffic between two hosts, such as from a NodePort to a host network pod.
     PodsAndServices,
+}
+
+/// A rule for one of iptables' chains.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct RuleSpec {
+    pub chain: &'static str,
+    pub expressions: Vec<u8>,
+}
+
+impl RuleSpec {
+    pub(super) fn fingerprint(&self) -> String {
+        rule_fingerprint(&self.expressions)
+    }
 }
 
 impl Accepted {

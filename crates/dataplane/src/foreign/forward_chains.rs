@@ -12,21 +12,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use weft_nftables::layout::tables::NFT_TABLE;
 use weft_proto::api::{Condition, Reason};
-use weft_proto::names::{BRIDGE, NFT_TABLE};
+use weft_proto::names::BRIDGE;
 
 use super::accept_rules::{
-    ACCEPT_CHAIN, Accepted, IPTABLES_CHAIN, accept_chain_rules, guard_rules,
+    ACCEPT_CHAIN, Accepted, IPTABLES_CHAIN, RuleSpec, accept_chain_rules, guard_rules,
 };
 use super::docker::{self, Bridges, OutputRule, Target};
 use crate::desired::condition;
-use crate::firewall::spec::RuleSpec;
 use weft_netlink::codec::{Writer, attr, attrs, be32, be64, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::batch::{
     Batch, attrs_for_table, encode_comment, ignore_enoent, parse_chain, parse_comment,
-    rule_fingerprint, write_chain,
+    rule_fingerprint,
 };
 
 /// The table in which iptables-nft stores the rules of `iptables -A FORWARD`.
@@ -382,7 +382,7 @@ pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), Ne
         w.nest(4, |w| w.raw(expressions));
         w.attr(7, &encode_comment(&rule_fingerprint(expressions)));
     };
-    let write_accept_chain = |w: &mut Writer| write_chain(w, ACCEPT_CHAIN, None);
+    let write_accept_chain = |w: &mut Writer| w.attr_str(NFTA_CHAIN_NAME, ACCEPT_CHAIN);
     let mut batch = Batch::new(socket, IPTABLES_TABLE);
     for edit in edits {
         match edit {

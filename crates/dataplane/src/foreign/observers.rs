@@ -8,8 +8,10 @@ use weft_netlink::codec::{Writer, attr, attrs, be32, ip, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::batch::ignore_enoent;
+use weft_nftables::layout::signals::DNS_QUEUE;
+use weft_nftables::layout::tables::NFT_TABLE;
 use weft_proto::Family;
-use weft_proto::names::{DNS_QUEUE, NFT_TABLE, is_host_ifname};
+use weft_proto::names::is_host_ifname;
 
 use super::forward_chains::{cmp_value, expressions};
 use super::iptables_legacy;

@@ -8,25 +8,11 @@ use weft_netlink::codec::{attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::batch::Batch;
+use weft_nftables::layout::tables::{API_VIP, NFT_TABLE, PERSISTENT};
+use weft_nftables::render::family_name;
 use weft_proto::api::{Condition, Reason};
-use weft_proto::names::NFT_TABLE;
 
 use crate::desired::condition;
-
-/// The tables that this version writes, and removes when their feature is off.
-const AGENT_TABLES: [&str; 9] = [
-    NFT_TABLE,
-    "weft-adopted",
-    "weft-dns",
-    "weft-fib",
-    "weft-flows",
-    "weft-lb",
-    "weft-multicast",
-    "weft-policy",
-    "weft-services",
-];
-/// The tables of `agent api-vip`, which runs apart from the agent.
-const API_VIP_TABLES: [&str; 2] = ["weft-api-vip4", "weft-api-vip6"];
 
 /// An nftables table whose name starts with `weft`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,12 +32,12 @@ impl WeftTable {
     }
 
     pub(crate) fn is_unknown(&self) -> bool {
-        !AGENT_TABLES.contains(&self.name.as_str()) && !self.serves_api_vip()
+        !PERSISTENT.contains(&self.name.as_str()) && !self.serves_api_vip()
     }
 
     /// Returns true if the table belongs to `agent api-vip`.
     pub fn serves_api_vip(&self) -> bool {
-        API_VIP_TABLES.contains(&self.name.as_str())
+        API_VIP.contains(&self.name.as_str())
     }
 
     /// Returns the shell command that deletes the table.
@@ -71,14 +57,7 @@ impl WeftTable {
 /// Formats the family and the name as `nft` does. Characters that a shell would interpret become `_`.
 impl std::fmt::Display for WeftTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let family = match self.family {
-            NFPROTO_INET => "inet",
-            NFPROTO_IPV4 => "ip",
-            NFPROTO_IPV6 => "ip6",
-            NFPROTO_NETDEV => "netdev",
-            AF_BRIDGE => "bridge",
-            _ => "arp",
-        };
+        let family = family_name(self.family);
         let is_special = |c: char| !c.is_ascii_alphanumeric() && !"-./".contains(c);
         write!(f, "{family} {}", self.name.replace(is_special, "_"))
     }

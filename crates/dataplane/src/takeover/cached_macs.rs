@@ -13,6 +13,10 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use weft_nftables::chain::{ChainSpec, Fingerprint};
+use weft_nftables::layout::{Stage, tables};
+use weft_nftables::table::TableId;
+use weft_nftables::verify::{Activity, Structure};
 use weft_proto::attachment::Alias;
 
 use crate::model::Mac;
@@ -25,9 +29,7 @@ use weft_nftables::expr::ndp::Advertisement;
 use weft_nftables::fib::supports_rule;
 
 /// weft's table in the `netdev` family, whose chains are attached to devices.
-const TABLE: &str = "weft-adopted";
-/// Chain priority that runs before all other ingress chains.
-const CHAIN_PRIORITY: i32 = -500;
+const TABLE: &str = tables::ADOPTED;
 
 /// Devices by name, each with its reply to neighbor solicitations if its pods have IPv6.
 pub(crate) type Devices<'a> = BTreeMap<&'a str, Option<Advertisement>>;
@@ -65,46 +67,41 @@ pub(crate) fn sync_ingress_chains(
     socket: &mut NetlinkSocket,
     devices: &Devices<'_>,
 ) -> Result<bool, NetlinkError> {
-    let existing = read_chains(socket)?;
-    let stale =
-        existing.iter().filter(|(name, hooked)| !**hooked || !devices.contains_key(name.as_str()));
-    let stale: Vec<&String> = stale.map(|(name, _)| name).collect();
-    let new: Vec<_> =
-        devices.iter().filter(|(name, _)| existing.get(**name) != Some(&true)).collect();
-    if stale.is_empty() && new.is_empty() {
+    let chains =
+        BTreeMap::from_iter(devices.iter().map(|(name, reply)| (*name, build_chain(name, *reply))));
+    let attached = read_chains(socket)?;
+    let table = TableId { family: NFPROTO_NETDEV, name: TABLE };
+    let mut found = socket.retry_or_accept(|socket| Structure::read(socket, table))?;
+    let mut batch = Batch::new(socket, TABLE).with_family(NFPROTO_NETDEV);
+    let is_disabled = found.activity == Activity::Disabled;
+    if is_disabled {
+        batch.remove_table();
+        found.chains.clear();
+    }
+    let is_intact = |name: &str| {
+        let expected = chains.get(name).map(ChainSpec::expected);
+        attached.get(name) == Some(&true)
+            && expected.is_some()
+            && found.chains.get(name) == expected.as_ref()
+    };
+    let stale = Vec::from_iter(found.chains.keys().filter(|name| !is_intact(name)));
+    let new = Vec::from_iter(chains.values().filter(|chain| !is_intact(chain.name())));
+    if stale.is_empty() && new.is_empty() && !is_disabled {
         return Ok(false);
     }
-    let mut batch = Batch::new(socket, TABLE);
-    batch.add_in_family(NFT_MSG_NEWTABLE, NLM_F_CREATE, NFPROTO_NETDEV, |_| {});
+    batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
     for name in stale {
-        batch.add_in_family(NFT_MSG_DELCHAIN, 0, NFPROTO_NETDEV, |w| w.attr_str(3, name));
+        batch.delete_chain(name);
     }
-    for (name, advertisement) in new {
-        batch.add_in_family(NFT_MSG_NEWCHAIN, NLM_F_CREATE, NFPROTO_NETDEV, |w| {
-            w.attr_str(3, name);
-            w.nest(4, |w| {
-                w.attr_be32(1, 0);
-                w.attr_be32(2, CHAIN_PRIORITY.cast_unsigned());
-                w.attr_str(3, name);
-            });
-            w.attr_str(7, "filter");
-        });
-        let advertisement =
-            advertisement.map(|advertisement| Rule::default().advertise(advertisement));
-        for rule in advertisement.into_iter().chain([Rule::default().set_pkttype_host()]) {
-            batch.add_in_family(
-                NFT_MSG_NEWRULE,
-                NLM_F_CREATE | NLM_F_APPEND,
-                NFPROTO_NETDEV,
-                |w| {
-                    w.attr_str(2, name);
-                    w.nest(4, |w| w.raw(&rule.build()));
-                },
-            );
-        }
-    }
+    batch.add_chains(new, Fingerprint::Hidden);
     batch.commit()?;
     Ok(true)
+}
+
+fn build_chain(device: &str, advertisement: Option<Advertisement>) -> ChainSpec {
+    let reply = advertisement.map(|advertisement| Rule::default().advertise(advertisement));
+    let rules = reply.into_iter().chain([Rule::default().set_pkttype_host()]);
+    ChainSpec::new(device, rules).on_device(Stage::AdoptedPod, device)
 }
 
 /// Removes weft's `netdev` table, which holds the ingress chains for migrated pods. Errors are

@@ -13,9 +13,10 @@ use weft_netlink::conntrack::uapi::{IP_CT_TCP_FLAG_BE_LIBERAL, IPS_SRC_NAT};
 use weft_netlink::conntrack::{self, Entry, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::batch::{Batch, write_chain};
+use weft_nftables::batch::Batch;
+use weft_nftables::chain::{ChainSpec, Fingerprint};
 use weft_nftables::expr::Rule;
-use weft_nftables::types::Hook;
+use weft_nftables::layout::{Stage, tables};
 use weft_proto::Family;
 
 /// Recreates the conntrack entries of SNATed connections to these addresses, so that they are no
@@ -69,20 +70,14 @@ fn recreate(netfilter: &mut NetlinkSocket, copies: &[Entry]) -> Result<u64, Netl
 /// that they are retransmitted. Otherwise they would be SNATed to another port, or not at all, and
 /// the receiver would reset the connection.
 fn drop_untracked_tcp() -> Option<NetlinkSocket> {
-    const PRIORITY_AFTER_CONNTRACK: i32 = NF_IP_PRI_CONNTRACK + 1;
     let mut socket = NetlinkSocket::open(NETLINK_NETFILTER).ok()?;
-    let mut batch = Batch::new(&mut socket, "weft-takeover");
-    batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
-    for (chain, hook) in [("prerouting", 0), ("output", 3)] {
-        let hook = Hook { kind: "filter".to_owned(), hook, priority: PRIORITY_AFTER_CONNTRACK };
-        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, chain, Some(&hook)));
-        for unknown in [Rule::default().ct_new(), Rule::default().invalid()] {
-            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
-                w.attr_str(2, chain);
-                w.nest(4, |w| w.raw(&unknown.tcp_not_syn().verdict(NF_DROP, None).build()));
-            });
-        }
-    }
+    let chains = [Stage::TakeoverPrerouting, Stage::TakeoverOutput].map(|stage| {
+        let unknown = [Rule::default().ct_new(), Rule::default().invalid()];
+        ChainSpec::at(stage, unknown.map(|rule| rule.tcp_not_syn().verdict(NF_DROP, None)))
+    });
+    let mut batch = Batch::new(&mut socket, tables::TAKEOVER);
+    batch.create_owned_table();
+    batch.add_chains(&chains, Fingerprint::Hidden);
     let committed = batch.commit();
     committed.inspect_err(|error| tracing::debug!(%error, "cannot drop packets while conntrack entries are recreated; a busy connection may be reset")).ok()?;
     Some(socket)

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::batch::{Batch, encode_comment, write_chain};
+use weft_nftables::batch::{Batch, encode_comment};
 use weft_nftables::expr::Rule;
 use weft_proto::Family;
 
@@ -61,7 +61,7 @@ pub(super) fn suspend(
             if !rules.is_empty() {
                 let mut batch = Batch::new(socket, NFTABLES_TABLE);
                 batch.add_in_family(NFT_MSG_NEWCHAIN, NLM_F_CREATE, family, |w| {
-                    write_chain(w, suspended, None);
+                    w.attr_str(NFTA_CHAIN_NAME, suspended);
                 });
                 rules.iter().for_each(|rule| rule.move_to(&mut batch, suspended));
                 batch.commit()?;

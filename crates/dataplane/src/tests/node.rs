@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use weft_nftables::layout::tables::NFT_TABLE;
 use weft_proto::api::{Health, Reason};
 use weft_proto::id::NodeId;
-use weft_proto::names::NFT_TABLE;
 
 use super::ns::{apply_intent, attach, pod, stop, web_port, wire};
 use crate::intent::{Intent, PeerIntent};

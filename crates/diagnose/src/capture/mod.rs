@@ -20,9 +20,11 @@ use weft_netlink::codec::{Writer, attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::expr::Rule;
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::signals::CAPTURE_LOG_GROUP_FLAG;
 use weft_proto::Family;
 
-use crate::tap::{self, HookPoint, Table};
+use crate::tap::{self, Table};
 use crate::{Diagnostics, Requester, locate};
 
 /// The netlink message type of a captured packet.
@@ -148,7 +150,7 @@ fn build_rules(
     peers: &[IpAddr],
     port: Option<u16>,
     group: u16,
-) -> Vec<(HookPoint, Rule)> {
+) -> Vec<(Stage, Rule)> {
     let peers: Vec<_> =
         if peers.is_empty() { vec![None] } else { peers.iter().copied().map(Some).collect() };
     let ports = |port| {
@@ -156,7 +158,7 @@ fn build_rules(
     };
     let ports: Vec<_> = port.map_or_else(|| vec![None], |port| ports(port).collect());
     let mut rules = Vec::new();
-    for (point, sent) in [(HookPoint::Prerouting, true), (HookPoint::Postrouting, false)] {
+    for (point, sent) in [(Stage::TapArriving, true), (Stage::TapLeaving, false)] {
         for (peer, port) in
             peers.iter().flat_map(|peer| ports.iter().map(move |port| (*peer, *port)))
         {
@@ -182,7 +184,7 @@ fn build_rules(
 fn bind_log_group(bytes: u32) -> Result<(NetlinkSocket, u16), NetlinkError> {
     let (mut socket, mut tries) = (tap::open_netfilter()?, 0..4);
     loop {
-        let group = rand::random::<u16>() | 0x8000;
+        let group = rand::random::<u16>() | CAPTURE_LOG_GROUP_FLAG;
         let (mut request, seq) = (Writer::default(), socket.next_seq());
         request.message(nfnl_msg_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_CONFIG), NLM_F_ACK, seq, |w| {
             nfgen_header(w, 0, group);

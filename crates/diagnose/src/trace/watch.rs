@@ -10,13 +10,14 @@ use weft_netlink::codec::{attr, be16, be32, be64, ip, text};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
 use weft_nftables::expr::Rule;
+use weft_nftables::layout::Stage;
+use weft_nftables::render;
 use weft_proto::Family;
 
 use super::{Flow, Step};
 use crate::Diagnostics;
-use crate::kernel::nftables;
 use crate::kernel::routing::{Routing, netfilter_link_name};
-use crate::tap::{self, HookPoint, Table};
+use crate::tap::{self, Table};
 
 /// Maximum time to wait for a packet, in seconds.
 pub const MAX_WATCH_SECONDS: u8 = 30;
@@ -52,7 +53,7 @@ pub(crate) fn decode(
     let verdict = match be32(attr(body, 4)?)? {
         NFT_TRACETYPE_POLICY if be32(attr(body, 16)?)? == 0 => "drop",
         NFT_TRACETYPE_POLICY => "accept",
-        _ => nftables::parse_verdict(attr(body, 5)?)?.0,
+        _ => render::parse_verdict(attr(body, 5)?)?.0,
     };
     let addresses = |header: &[u8]| {
         let (at, length) = if header.first()? >> 4 == 4 { (12, 4) } else { (8, 16) };
@@ -64,7 +65,7 @@ pub(crate) fn decode(
         // The kernel writes the ID in host byte order, which is harmless because it is only
         // compared.
         id: be32(attr(body, 6)?)?,
-        table: format!("{} {}", nftables::family_name(payload[0]), text(attr(body, 1)?)),
+        table: format!("{} {}", render::family_name(payload[0]), text(attr(body, 1)?)),
         chain: text(attr(body, 2)?),
         rule: attr(body, 3).and_then(be64),
         verdict,
@@ -176,8 +177,8 @@ fn trace_packet(
     let start = || {
         // The postrouting and input rules do nothing, but their chains show how far a marked packet
         // got.
-        let ends = [HookPoint::Postrouting, HookPoint::Input].map(|place| (place, Rule::default()));
-        let marks = [HookPoint::Prerouting, HookPoint::Output].map(|place| (place, trace_rule()));
+        let ends = [Stage::TapLeaving, Stage::TapDelivered].map(|place| (place, Rule::default()));
+        let marks = [Stage::TapArriving, Stage::TapMade].map(|place| (place, trace_rule()));
         Table::new(marks.into_iter().chain(ends).collect())
     };
     let (routing, mut deadline) = (Routing::open()?, Instant::now() + timeout);

@@ -3,12 +3,11 @@
 use weft_proto::Family;
 
 use super::{REG, Rule};
+use crate::layout::signals::SOURCE_PORT_TAG;
 use weft_netlink::uapi::*;
 
 const TCP_CHECKSUM_OFFSET: u32 = 16;
-/// Two bytes that mark an `SO_PRIORITY` as carrying a source port (see [`source_port_priority`]),
-/// unlike the priorities of other sockets.
-const PRIORITY_TAG: [u8; 2] = *b"ew";
+const PRIORITY_TAG: [u8; 2] = SOURCE_PORT_TAG.to_be_bytes();
 
 /// Returns the `SO_PRIORITY` that makes [`Rule::tcp_source_port_from_priority`] write `port`.
 pub fn source_port_priority(port: u16) -> u32 {

@@ -9,8 +9,8 @@ use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use weft_nftables::layout::signals::PROBE_PRIORITY;
 use weft_proto::Family;
-use weft_proto::names::PROBE_PRIORITY;
 
 /// Number of source ports that probes use, so that they cross every link of a bond or ECMP group.
 pub const SOURCE_PORTS: usize = 32;

@@ -1,11 +1,12 @@
 //! Keeps the rules and sockets in place through which DNS responses reach the agent.
 
 use std::os::fd::BorrowedFd;
+use std::time::Instant;
 
 use weft_netlink::nflog::NflogReader;
 use weft_netlink::queue::PacketQueue;
 use weft_netlink::socket::NetlinkError;
-use weft_proto::names::DNS_QUEUE;
+use weft_nftables::layout::signals::{DNS_LOG_GROUP, DNS_QUEUE};
 
 use super::table::{self, ResponseSelection, ResponseTable};
 
@@ -15,24 +16,28 @@ pub(super) struct Interceptor {
     pub queue: Option<PacketQueue>,
     pub log: Option<NflogReader>,
     table: Option<ResponseTable>,
+    /// When the damaged table is rebuilt.
+    pub repair_at: Option<Instant>,
     /// `None` if the kernel's rules are unknown.
     installed: Option<ResponseSelection>,
 }
 
 impl Interceptor {
-    pub(super) fn fds(&self) -> [Option<BorrowedFd<'_>>; 2] {
-        [self.queue.as_ref().map(PacketQueue::fd), self.log.as_ref().map(NflogReader::fd)]
+    pub(super) fn fds(&self) -> [Option<BorrowedFd<'_>>; 3] {
+        [
+            self.queue.as_ref().map(PacketQueue::fd),
+            self.log.as_ref().map(NflogReader::fd),
+            self.table.as_ref().map(ResponseTable::fd),
+        ]
     }
 
     pub(super) fn port(&self) -> Option<u32> {
         self.table.as_ref().map(ResponseTable::port)
     }
 
-    /// Makes the next [`Self::apply`] rebuild the table if it `was_changed` or has lost rules.
-    pub(super) fn invalidate_if_damaged(&mut self, was_changed: bool) {
-        if self.table.take_if(|it| was_changed || !it.has_all_rules()).is_some() {
-            self.installed = None;
-        }
+    pub(super) fn is_repair_due(&mut self) -> bool {
+        self.repair_at = self.table.as_mut().and_then(ResponseTable::detect_damage);
+        self.repair_at.is_some_and(|at| at <= Instant::now())
     }
 
     pub(super) fn bind_queue(&mut self) -> Result<(), String> {
@@ -46,6 +51,10 @@ impl Interceptor {
     }
 
     pub(super) fn apply(&mut self, selection: &ResponseSelection) -> Result<(), String> {
+        if self.is_repair_due() {
+            self.repair_at = None;
+            self.installed = None;
+        }
         if !selection.queued_clients.is_empty() {
             self.bind_queue()?;
         }
@@ -57,24 +66,19 @@ impl Interceptor {
         }
         if selection.copies_other_responses && self.log.is_none() {
             self.log = Some(
-                NflogReader::open(DNS_QUEUE)
-                    .map_err(|it| format!("cannot bind NFLOG group {DNS_QUEUE}: {it}"))?,
+                NflogReader::open(DNS_LOG_GROUP)
+                    .map_err(|it| format!("cannot bind NFLOG group {DNS_LOG_GROUP}: {it}"))?,
             );
         }
         Ok(())
     }
 
     fn write_table(&mut self, selection: &ResponseSelection) -> Result<(), NetlinkError> {
-        let existing = self.table.take();
         if selection.queued_clients.is_empty() && !selection.copies_other_responses {
+            self.table = None;
             return table::remove().map(drop);
         }
-        let mut table = existing.map_or_else(ResponseTable::open, Ok)?;
-        match table.write(selection) {
-            Ok(()) => self.table = Some(table),
-            // Otherwise each attempt would leave its sets behind.
-            Err(error) => return table.remove().and(Err(error)),
-        }
-        Ok(())
+        let table = self.table.take().map_or_else(ResponseTable::open, Ok)?;
+        self.table.insert(table).write(selection)
     }
 }

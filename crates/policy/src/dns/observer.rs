@@ -74,8 +74,9 @@ impl DnsObserver {
         Ok(())
     }
 
-    /// Returns the descriptors to poll for [`Self::read_responses`].
-    pub(crate) fn fds(&self) -> [Option<BorrowedFd<'_>>; 2] {
+    /// Returns the descriptors to poll: two for [`Self::read_responses`], and one for
+    /// [`Self::repair_table`].
+    pub(crate) fn fds(&self) -> [Option<BorrowedFd<'_>>; 3] {
         self.interceptor.fds()
     }
 
@@ -135,9 +136,18 @@ impl DnsObserver {
         self.intercept_error = self.interceptor.apply(self.selection.insert(selection)).err();
     }
 
-    /// Schedules a repair of `inet weft-dns` if another program is known or found to have changed it.
-    pub(crate) fn verify_table(&mut self, was_changed: bool) {
-        self.interceptor.invalidate_if_damaged(was_changed);
+    /// Rebuilds `inet weft-dns` if another program has changed it, and the backoff has ended.
+    pub(crate) fn repair_table(&mut self) {
+        if self.interceptor.is_repair_due()
+            && let Some(selection) = &self.selection
+        {
+            self.intercept_error = self.interceptor.apply(selection).err();
+        }
+    }
+
+    /// Returns when [`Self::repair_table`] must be called again.
+    pub(crate) fn repair_at(&self) -> Option<Instant> {
+        self.interceptor.repair_at
     }
 
     /// Removes expired grants, and retries what has failed. Call this every few seconds.

@@ -1,29 +1,31 @@
 //! The table `inet weft-dns`, which passes the responses of trusted DNS servers to the agent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::iter::once;
 use std::net::IpAddr;
-use std::time::Duration;
+use std::os::fd::BorrowedFd;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::octets;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::queue::QueueExpression;
 use weft_nftables::expr::{REG, Rule};
 use weft_nftables::fib::supports_rule;
-use weft_nftables::table::{ChainSpec, Element, SetSpec, Table};
+use weft_nftables::layout::signals::{DNS_LOG_GROUP, DNS_QUEUE, DNS_RESPONSE_PRIORITY};
+use weft_nftables::layout::{Stage, tables};
+use weft_nftables::managed::ManagedTable;
+use weft_nftables::set::{Element, SetNames, SetSpec};
+use weft_nftables::table::TableId;
 use weft_nftables::types::{CLASSID, IPV4, IPV6};
 use weft_proto::Family;
-use weft_proto::names::{BRIDGE, DNS_QUEUE, VXLAN};
+use weft_proto::names::{BRIDGE, VXLAN};
 
-pub(crate) const TABLE: &str = "weft-dns";
+pub(crate) const TABLE: &str = tables::DNS;
 const DNS_PORT: u16 = 53;
-/// After conntrack and its fragment reassembly, and before the rules that select flows for the fast path.
-const CHAIN_PRIORITY: i32 = -160;
-/// The fast path learns no flow from a packet that has a tc priority. This is `TC_PRIO_INTERACTIVE`.
-const RESPONSE_TC_PRIORITY: u32 = 6;
 /// The rate limit for the pods of one namespace. Further packets are delivered without being read.
 const QUEUED_PACKETS_PER_SECOND: u64 = 20_000;
 /// The rate limit for one pod address.
@@ -34,14 +36,14 @@ const RATE_LIMITER_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_SNAPLEN: u32 = 4096;
 
 /// The names of a set for IPv4 and for IPv6.
-type SetNames = [&'static str; 2];
-const CLIENTS: SetNames = ["clients4", "clients6"];
+type FamilyNames = [&'static str; 2];
+const CLIENTS: FamilyNames = ["clients4", "clients6"];
 /// Maps each client to the number of its namespace.
-const NAMESPACES: SetNames = ["namespaces4", "namespaces6"];
+const NAMESPACES: FamilyNames = ["namespaces4", "namespaces6"];
 const QUEUE_RATES: &str = "namespace-rates";
-const LOG_RATES: SetNames = ["log-rates4", "log-rates6"];
+const LOG_RATES: FamilyNames = ["log-rates4", "log-rates6"];
 
-fn of_family(names: SetNames, family: Family) -> &'static str {
+fn of_family(names: FamilyNames, family: Family) -> &'static str {
     names[usize::from(family.is_ipv6())]
 }
 
@@ -58,20 +60,19 @@ pub(super) struct ResponseSelection {
 
 /// Deletes the table, and returns whether it existed.
 pub(crate) fn remove() -> Result<bool, NetlinkError> {
-    Table::open(NFPROTO_INET, TABLE, Vec::new())?.remove()
+    TableId::inet(TABLE).remove()
 }
 
 pub(super) struct ResponseTable {
-    table: Table,
+    table: ManagedTable,
     queue_expression: Option<QueueExpression>,
-    elements: BTreeSet<Element>,
 }
 
 impl ResponseTable {
-    /// Prepares a rebuild. Existing rules stay until the first [`Self::write`].
+    /// Existing rules stay until the first [`Self::write`].
     pub(super) fn open() -> Result<Self, NetlinkError> {
         let limiters = |name, key| {
-            SetSpec::new(name, &[key], &[]).dynamic(MAX_RATE_LIMITERS, Some(RATE_LIMITER_TIMEOUT))
+            SetSpec::new(name, &[key], &[]).dynamic(MAX_RATE_LIMITERS, RATE_LIMITER_TIMEOUT)
         };
         let sets = Family::ALL.into_iter().zip([IPV4, IPV6]).flat_map(|(family, key)| {
             [
@@ -81,21 +82,20 @@ impl ResponseTable {
             ]
         });
         let sets = sets.chain([limiters(QUEUE_RATES, CLASSID)]);
-        let mut table = Table::open(NFPROTO_INET, TABLE, sets.collect())?;
-        table.begin_rebuild()?;
-        Ok(Self { table, queue_expression: None, elements: BTreeSet::new() })
+        let table = ManagedTable::adopt(TableId::inet(TABLE), sets.collect())?;
+        Ok(Self { table, queue_expression: None })
     }
 
     pub(super) fn port(&self) -> u32 {
         self.table.port()
     }
 
-    pub(super) fn remove(mut self) -> Result<bool, NetlinkError> {
-        self.table.remove()
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+        self.table.fd()
     }
 
-    pub(super) fn has_all_rules(&mut self) -> bool {
-        self.table.has_all_rules() == Ok(true)
+    pub(super) fn detect_damage(&mut self) -> Option<Instant> {
+        self.table.detect_damage()
     }
 
     pub(super) fn write(&mut self, selection: &ResponseSelection) -> Result<(), NetlinkError> {
@@ -115,14 +115,19 @@ impl ResponseTable {
                 },
             )
         };
-        let old = std::mem::replace(
-            &mut self.elements,
-            selection.queued_clients.iter().flat_map(elements).collect(),
-        );
-        self.table.replace_elements(&old, &self.elements)?;
-        self.table.set_chains(self.chains(selection))
+        let queue_expression = self.queue_expression;
+        self.table.sync(selection.queued_clients.iter().flat_map(elements).collect(), |names| {
+            RuleBuilder { names, queue_expression }.chains(selection)
+        })
     }
+}
 
+struct RuleBuilder<'a> {
+    names: &'a SetNames,
+    queue_expression: Option<QueueExpression>,
+}
+
+impl RuleBuilder<'_> {
     fn chains(&self, selection: &ResponseSelection) -> Vec<ChainSpec> {
         let from_dns_port = || {
             Rule::default()
@@ -151,12 +156,8 @@ impl ResponseTable {
             .map(|it| Rule::default().family(Family::of_net(it)).source(*it).goto("trusted"));
         let trusted = Family::ALL.into_iter().flat_map(|it| self.trusted_rules(it, selection));
         vec![
-            ChainSpec::new("forward", forward.map(|rule| rule.goto("servers"))).with_hook(
-                "filter",
-                NF_INET_FORWARD,
-                CHAIN_PRIORITY,
-            ),
-            ChainSpec::new("output", output).with_hook("filter", NF_INET_LOCAL_OUT, CHAIN_PRIORITY),
+            ChainSpec::at(Stage::DnsForward, forward.map(|rule| rule.goto("servers"))),
+            ChainSpec::at(Stage::DnsOutput, output),
             ChainSpec::new("servers", servers),
             ChainSpec::new("trusted", trusted),
         ]
@@ -165,7 +166,7 @@ impl ResponseTable {
     fn trusted_rules(&self, family: Family, selection: &ResponseSelection) -> Vec<Rule> {
         let load_client = || Rule::default().family(family).load_address(false, family, REG);
         let [clients, namespaces] =
-            [CLIENTS, NAMESPACES].map(|names| self.table.set_name(of_family(names, family)));
+            [CLIENTS, NAMESPACES].map(|names| self.names.get(of_family(names, family)));
         let mut rules = Vec::new();
         if let Some(expression) = self.queue_expression {
             // The number passes through the tc priority, because `nft list` crashes on a rule that
@@ -175,17 +176,18 @@ impl ResponseTable {
                 namespace
                     .load_priority(REG)
                     .limit_per_key(QUEUE_RATES, REG, QUEUED_PACKETS_PER_SECOND, PACKET_BURST)
-                    .set_priority(RESPONSE_TC_PRIORITY)
+                    .set_priority(DNS_RESPONSE_PRIORITY)
                     .queue_or_accept(expression, DNS_QUEUE),
             );
-            rules
-                .push(load_client().lookup(&clients, REG, None).set_priority(RESPONSE_TC_PRIORITY));
+            rules.push(
+                load_client().lookup(&clients, REG, None).set_priority(DNS_RESPONSE_PRIORITY),
+            );
         }
         if selection.copies_other_responses {
             rules.push(
                 load_client()
                     .not_in(&clients, REG)
-                    .set_priority(RESPONSE_TC_PRIORITY)
+                    .set_priority(DNS_RESPONSE_PRIORITY)
                     .load_address(false, family, REG)
                     .limit_per_key(
                         of_family(LOG_RATES, family),
@@ -193,7 +195,7 @@ impl ResponseTable {
                         LOGGED_PACKETS_PER_SECOND,
                         PACKET_BURST,
                     )
-                    .log(TABLE, DNS_QUEUE, LOG_SNAPLEN),
+                    .log(TABLE, DNS_LOG_GROUP, LOG_SNAPLEN),
             );
         }
         rules

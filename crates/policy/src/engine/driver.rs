@@ -14,14 +14,12 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use nix::poll::{PollFd, PollFlags};
 use weft_proto::api::{PolicyPod, PolicyTable};
 
 use super::shared::{Command, Shared};
 use super::{PolicyConfig, PolicyError};
 use crate::conntrack::{self, ScanRequest};
-use crate::dns::{self, DnsObserver};
+use crate::dns::DnsObserver;
 use crate::engine::drop_counters::DropCounters;
 use crate::nflog::{self, DeniedPacket};
 use crate::nft::elements::{key_address, resolved_set_id};
@@ -31,7 +29,7 @@ use crate::nft::multicast::with_multicast_chain;
 use crate::nft::one_way_flows::keep_one_way_flows;
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
-use crate::nft::{LOG_GROUP, TABLE, kernel};
+use crate::nft::{TABLE, kernel};
 use crate::objects::{LocalPod, Problem, Text};
 use crate::world::World;
 use weft_host::lock;
@@ -42,6 +40,7 @@ use weft_netlink::nflog::NflogReader;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread;
 use weft_nftables::batch::is_for_table;
+use weft_nftables::layout::signals::DENIAL_LOG_GROUP;
 
 /// Interval between checks of the nftables generation, which changes when any table changes.
 const GENERATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -158,8 +157,7 @@ impl Driver {
         // Subscribe before reading the table, so that no change is missed.
         let events =
             Events::open(Source::Nftables).map_err(open("subscribe to nftables events"))?;
-        let mut nft =
-            NetlinkSocket::open(NETLINK_NETFILTER).map_err(open("open a netfilter socket"))?;
+        let mut nft = NetlinkSocket::open_nft_writer().map_err(open("open a netfilter socket"))?;
         let observed = kernel::read(&mut nft).map_err(|e| nftables_error("read the table", &e))?;
         let stats = Arc::new(std::sync::Mutex::default());
         let now = Instant::now();
@@ -213,7 +211,7 @@ impl Driver {
     }
 
     fn open_log(&mut self) {
-        match NflogReader::open(LOG_GROUP) {
+        match NflogReader::open(DENIAL_LOG_GROUP) {
             Ok(reader) => (self.sockets.log, self.sockets.log_error) = (Some(reader), None),
             Err(error) => self.sockets.log_error = Some(error.to_string()),
         }
@@ -262,7 +260,7 @@ impl Driver {
     }
 
     fn run_once(&mut self) -> Result<(), PolicyError> {
-        let [wakeup, events, log, dns] = self.wait()?;
+        let [wakeup, events, log, dns, dns_table] = self.wait()?;
         if dns {
             self.dns.read_responses(&mut self.inputs.world.resolved);
         }
@@ -270,6 +268,9 @@ impl Driver {
             self.process_inbox();
         }
         let now = Instant::now();
+        if dns_table || self.dns.repair_at().is_some_and(|at| now >= at) {
+            self.dns.repair_table();
+        }
         if events && self.read_notifications() {
             self.schedule.reconcile_at = self
                 .schedule
@@ -304,37 +305,32 @@ impl Driver {
 
     /// Reads the nftables notifications. Returns true if another program may have changed the table.
     fn read_notifications(&mut self) -> bool {
-        let ([responses, grants], mut has_dns_table_changed) = (self.dns.netlink_ports(), false);
-        let mut has_changed = false;
-        let has_overflowed = self.sockets.events.drain(
-            &[self.sockets.nft.port(), responses, grants],
-            |_, payload| {
-                has_dns_table_changed |= is_for_table(payload, dns::table::TABLE);
-                has_changed |= is_for_table(payload, TABLE);
-                false
-            },
-        );
-        if has_dns_table_changed || has_overflowed {
-            self.dns.verify_table(has_dns_table_changed);
-        }
-        has_changed || has_overflowed
+        let [responses, grants] = self.dns.netlink_ports();
+        let own_ports = [self.sockets.nft.port(), responses, grants];
+        self.sockets.events.drain(&own_ports, |_, payload| is_for_table(payload, TABLE))
     }
 
-    fn wait(&self) -> Result<[bool; 4], PolicyError> {
-        let due = self.schedule.reconcile_at.min(self.schedule.generation_check_at);
-        let due = self.schedule.report_at.map_or(due, |at| at.min(due));
-        let log = self.sockets.log.as_ref().map_or(self.sockets.events.fd(), NflogReader::fd);
-        let [dns_queue, dns_log] = self.dns.fds().map(|fd| fd.unwrap_or(self.sockets.events.fd()));
-        let fds = [self.sockets.wakeup.as_fd(), self.sockets.events.fd(), log, dns_queue, dns_log];
-        let mut fds = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-        thread::poll(&mut fds, due).map_err(|e| PolicyError::Netlink {
-            what: "wait for events".to_owned(),
-            why: e.to_string(),
-        })?;
-        let [wakeup, events, log, dns_queue, dns_log] = fds.map(|fd| fd.any().unwrap_or(false));
-        let [has_queue, has_log] = self.dns.fds().map(|fd| fd.is_some());
-        let dns = dns_queue && has_queue || dns_log && has_log;
-        Ok([wakeup, events, log && self.sockets.log.is_some(), dns])
+    /// Waits for input or a timer. Returns which of these are ready: the inbox, the notifications, the
+    /// denied packets, the DNS responses, and the notifications for the DNS table.
+    fn wait(&self) -> Result<[bool; 5], PolicyError> {
+        let timers = [self.schedule.report_at, self.dns.repair_at()].into_iter().flatten();
+        let due = timers
+            .fold(self.schedule.reconcile_at.min(self.schedule.generation_check_at), Instant::min);
+        let [dns_queue, dns_log, dns_table] = self.dns.fds();
+        let sources = [
+            Some(self.sockets.wakeup.as_fd()),
+            Some(self.sockets.events.fd()),
+            self.sockets.log.as_ref().map(NflogReader::fd),
+            dns_queue,
+            dns_log,
+            dns_table,
+        ];
+        let [wakeup, events, log, dns_queue, dns_log, dns_table] =
+            thread::poll_readable(sources, due).map_err(|e| PolicyError::Netlink {
+                what: "wait for events".to_owned(),
+                why: e.to_string(),
+            })?;
+        Ok([wakeup, events, log, dns_queue || dns_log, dns_table])
     }
 
     /// Clears the error state after the table has been brought in sync.

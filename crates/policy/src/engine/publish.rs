@@ -8,11 +8,11 @@ use weft_proto::api::{Condition, Health, PolicyProblem, PolicyStatus, Reason};
 
 use super::driver::{Driver, Stage};
 use super::report::PolicyReport;
-use crate::nft::LOG_GROUP;
 use crate::objects::Problem;
 use crate::state::Direction;
 use weft_host::lock;
 use weft_host::text::join_first;
+use weft_nftables::layout::signals::DENIAL_LOG_GROUP;
 
 /// Interval at which the counters of denied packets are read and the policy status report is
 /// refreshed.
@@ -123,7 +123,9 @@ impl Driver {
             out.push(Condition::new(
                 Health::Ok,
                 Reason::PolicyLog,
-                format!("denied packets are not logged: netlink log group {LOG_GROUP}: {why}"),
+                format!(
+                    "denied packets are not logged: netlink log group {DENIAL_LOG_GROUP}: {why}"
+                ),
                 "policy is still enforced and denials are counted; to enable logging, run \
                  `modprobe nfnetlink_log` and make sure that no other program uses that group",
             ));

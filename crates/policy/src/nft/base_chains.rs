@@ -22,21 +22,18 @@
 //! created in the transaction that adds the first restricted pod, and deleted in the one that
 //! removes the last.
 
+use weft_nftables::layout::Stage;
 use weft_proto::Family;
 
 use super::dispatch::dispatch_rule;
 use super::elements::{hairpin_set_name, name, to_node_set_name};
 use super::ended_flows::drop_replies;
-use super::model::{BASE_CHAINS, ChainSpec, Desired};
+use super::model::{BASE_CHAINS, Desired};
 use super::one_way_flows;
 use crate::state::Slot;
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::types::Hook;
-
-/// Priority of the input chain: after IPVS (priorities 98 and 99), which redirects packets for a
-/// Service address to a pod. A packet for a server on this node has that server's address by then.
-const PRIORITY_AFTER_IPVS: i32 = 100;
 
 /// Chain for TCP packets between pods and this node that neither belong to a connection nor open
 /// one.
@@ -75,11 +72,6 @@ pub(crate) fn update_base_chains(out: &mut Desired) {
     out.chains.extend(needs.chains());
 }
 
-pub(super) fn base_chain(hook: u32, priority: i32, rules: Vec<Rule>) -> ChainSpec {
-    let hook = Hook { kind: "filter".to_owned(), hook, priority };
-    ChainSpec { hook: Some(hook), rules: rules.into_iter().map(Rule::build).collect() }
-}
-
 fn goto_judge_chain(family: Family) -> Rule {
     Rule::default().family(family).verdict(NFT_GOTO, Some(&name("judge", family)))
 }
@@ -99,10 +91,9 @@ fn forward() -> ChainSpec {
         drop_replies(Family::V6),
         one_way_flows::jump_rule(),
     ];
-    base_chain(
-        NF_INET_FORWARD,
-        0,
-        reopening.into_iter().chain(own).chain(Family::ALL.map(goto_judge_chain)).collect(),
+    ChainSpec::at(
+        Stage::PolicyForward,
+        reopening.into_iter().chain(own).chain(Family::ALL.map(goto_judge_chain)),
     )
 }
 
@@ -116,11 +107,7 @@ fn output() -> ChainSpec {
         Rule::default().source_local().verdict(NF_ACCEPT, None),
         one_way_flows::jump_rule(),
     ];
-    base_chain(
-        NF_INET_LOCAL_OUT,
-        0,
-        own.into_iter().chain(Family::ALL.map(goto_judge_chain)).collect(),
-    )
+    ChainSpec::at(Stage::PolicyOutput, own.into_iter().chain(Family::ALL.map(goto_judge_chain)))
 }
 
 fn input() -> ChainSpec {
@@ -130,7 +117,7 @@ fn input() -> ChainSpec {
         one_way_flows::jump_rule(),
     ];
     let by_source = Family::ALL.map(|family| dispatch_rule(Slot::ClusterEgress, family));
-    base_chain(NF_INET_LOCAL_IN, PRIORITY_AFTER_IPVS, own.into_iter().chain(by_source).collect())
+    ChainSpec::at(Stage::PolicyInput, own.into_iter().chain(by_source))
 }
 
 /// Returns the rules of [`LOST_CHAIN`]. After the conntrack entry of a denied connection to this

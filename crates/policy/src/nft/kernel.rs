@@ -5,15 +5,18 @@ use std::sync::Once;
 
 use super::TABLE;
 use super::layout::reset_rule;
-use super::model::{ChainSpec, Edit, Elements, Key, Observed, Set, Shape};
+use super::model::{Edit, Elements, Key, Observed, Set, Shape};
 use weft_netlink::codec::{Writer, attr, be32, be64, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::batch::{
-    Batch, ElementChunks, attrs_for_table, encode_comment, for_each_element, ignore_enoent,
-    read_chains, rule_fingerprint, write_chain, write_table_query,
+    Batch, ElementChunks, attrs_for_table, for_each_element, ignore_enoent, rule_fingerprint,
+    write_table_query,
 };
+use weft_nftables::chain::{ChainSpec, Fingerprint};
 use weft_nftables::expr::Rule;
+use weft_nftables::table::TableId;
+use weft_nftables::verify::{Activity, Structure, read_activity};
 
 /// The bits of `NFTA_SET_FLAGS` that are compared. The kernel may report others that were not
 /// requested.
@@ -65,8 +68,8 @@ pub(crate) fn add_edit(batch: &mut Batch<'_>, edit: &Edit, resets: bool) {
     for ((name, shape), id) in edit.new_sets.iter().zip(1..) {
         batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| new_set(w, name, *shape, id));
     }
-    for (name, body) in &edit.new_chains {
-        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |w| write_chain(w, name, body.hook.as_ref()));
+    for chain in edit.new_chains.values() {
+        batch.create_chain(chain);
     }
     let mut pieces = ElementChunks::new(NFT_MSG_DELSETELEM, 0);
     for (set, keys) in &edit.remove {
@@ -83,13 +86,13 @@ pub(crate) fn add_edit(batch: &mut Batch<'_>, edit: &Edit, resets: bool) {
     }
     pieces.flush(batch);
     for name in edit.rewrite.keys().chain(&edit.old_chains) {
-        batch.add(NFT_MSG_DELRULE, 0, |w| w.attr_str(2, name));
+        batch.flush_chain(name);
     }
-    for (name, body) in edit.new_chains.iter().chain(&edit.rewrite) {
-        put_rules(batch, name, body, resets);
+    for chain in edit.new_chains.values().chain(edit.rewrite.values()) {
+        put_rules(batch, chain, resets);
     }
     for name in &edit.old_chains {
-        batch.add(NFT_MSG_DELCHAIN, 0, |w| w.attr_str(3, name));
+        batch.delete_chain(name);
     }
     for name in &edit.old_sets {
         batch.add(NFT_MSG_DELSET, 0, |w| w.attr_str(2, name));
@@ -98,12 +101,7 @@ pub(crate) fn add_edit(batch: &mut Batch<'_>, edit: &Edit, resets: bool) {
 
 /// Returns true if the policy table exists.
 pub(crate) fn exists(socket: &mut NetlinkSocket) -> Result<bool, NetlinkError> {
-    let mut found = false;
-    let all = |w: &mut Writer| nfgen_header(w, NFPROTO_INET, 0);
-    socket.dump_nft(NFT_MSG_GETTABLE, all, |_, payload| {
-        found |= attrs_for_table(payload, TABLE).is_some();
-    })?;
-    Ok(found)
+    Ok(read_activity(socket, TableId::inet(TABLE))? != Activity::Absent)
 }
 
 /// Removes the table. A missing table is not an error.
@@ -113,21 +111,17 @@ pub(crate) fn remove(socket: &mut NetlinkSocket) -> Result<(), NetlinkError> {
     batch.commit()
 }
 
-fn put_rules(batch: &mut Batch<'_>, chain: &str, body: &ChainSpec, resets: bool) {
+fn put_rules(batch: &mut Batch<'_>, chain: &ChainSpec, resets: bool) {
     let instead =
         (!resets).then(|| (reset_rule().build(), Rule::default().verdict(NF_DROP, None).build()));
-    for rule in &body.rules {
+    for rule in &chain.rules {
         let written = match &instead {
             Some((reset, drop)) if reset == rule => drop,
             _ => rule,
         };
-        batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |w| {
-            w.attr_str(2, chain);
-            w.nest(4, |w| w.raw(written));
-            // The comment identifies the intended rule, not the fallback. Otherwise reconciliation
-            // would rewrite the chain forever.
-            w.attr(7, &encode_comment(&rule_fingerprint(rule)));
-        });
+        // The comment identifies the intended rule, not the fallback. Otherwise reconciliation would
+        // rewrite the chain forever.
+        batch.append_rule(chain.name(), written, &rule_fingerprint(rule), Fingerprint::Comment);
     }
 }
 
@@ -177,17 +171,11 @@ pub(crate) fn read(socket: &mut NetlinkSocket) -> Result<Observed, NetlinkError>
 }
 
 fn read_once(socket: &mut NetlinkSocket) -> Result<Observed, NetlinkError> {
-    let mut out = Observed::default();
-    let all = |w: &mut Writer| nfgen_header(w, NFPROTO_INET, 0);
-    socket.dump_nft(NFT_MSG_GETTABLE, all, |_, payload| {
-        if let Some(body) = attrs_for_table(payload, TABLE) {
-            out.live = attr(body, 2).and_then(be32).unwrap_or(0) == 0;
-        }
-    })?;
-    if !out.live {
-        return Ok(out);
+    let Structure { activity, chains } = Structure::read(socket, TableId::inet(TABLE))?;
+    if activity != Activity::Active {
+        return Ok(Observed::default());
     }
-    out.chains = read_chains(socket, TABLE)?;
+    let mut out = Observed { live: true, chains, ..Observed::default() };
     for (name, shape) in read_set_shapes(socket)? {
         let found =
             if shape.is_dynamic() { Vec::new() } else { elements(socket, &name, parse_element)? };

@@ -28,14 +28,16 @@ use super::elements::{
     hairpin_set_name, keys, map_name, name, pair_key, pair_set, port_keys, port_range_set,
     protocol_key, protocol_set, rate_limit_set, set_name, shape, to_node_set_name, verdict_map,
 };
-use super::model::{ChainSpec, Desired, Elements, Key, Set, Shape};
-use super::{LOG_GROUP, ended_flows, one_way_flows};
+use super::model::{Desired, Elements, Key, Set, Shape};
+use super::{ended_flows, one_way_flows};
 use crate::state::{
     Action, Chain, ChainId, Direction, PORT_SET_THRESHOLD, Peers, PolicyState, Ports, Protocol,
     SetId, SetKind, Slot, Subject,
 };
 use weft_netlink::uapi::{NF_ACCEPT, NF_DROP, NFT_GOTO, NFT_JUMP, NFT_RETURN};
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
+use weft_nftables::layout::signals::DENIAL_LOG_GROUP;
 
 /// Name of the set that counts denied packets by protocol and port.
 pub(crate) const DENIED_PORTS_SET: &str = "refused-by-port";
@@ -164,8 +166,8 @@ pub(crate) fn fixed_layout() -> Desired {
     let with_ports = PROTOCOLS_WITH_PORTS.map(|proto| (protocol_key(proto), String::new())).into();
     set(PROTOCOLS_SET.to_owned(), protocol_set(), with_ports);
     let mut chain = |name: String, rules: Vec<Rule>| {
-        let rules = rules.into_iter().map(Rule::build).collect();
-        out.chains.insert(name, ChainSpec { hook: None, rules });
+        let chain = ChainSpec::new(&name, rules);
+        out.chains.insert(name, chain);
     };
     chain(TRACKING_CHAIN.to_owned(), vec![Rule::default().established().verdict(NF_ACCEPT, None)]);
     chain(LOST_CHAIN.to_owned(), lost_rules());
@@ -217,7 +219,7 @@ fn log_rule(family: Family, what: &str) -> Rule {
         .load_address(true, family, REG)
         .limit_per_key(&log_limit_set_name(family, out), REG, per_second, burst)
         .limit(LOGS_PER_SECOND, LOG_BURST)
-        .log(&format!("{LOG_PREFIX}{what}"), LOG_GROUP, LOG_SNAPLEN)
+        .log(&format!("{LOG_PREFIX}{what}"), DENIAL_LOG_GROUP, LOG_SNAPLEN)
 }
 
 /// Returns the rule that resets a peer that continues a terminated connection, so that the peer can
@@ -294,11 +296,11 @@ pub(crate) fn chain_layout(
     }
     if chain.admin.iter().any(|rule| rule.action == Action::Pass) {
         admin.push(Rule::default().verdict(NFT_GOTO, Some(&main_name)).build());
-        out.chains.insert(main_name, ChainSpec { hook: None, rules: main });
+        out.chains.insert(main_name.clone(), ChainSpec::from_encoded(&main_name, main));
     } else {
         admin.append(&mut main);
     }
-    out.chains.insert(name, ChainSpec { hook: None, rules: admin });
+    out.chains.insert(name.clone(), ChainSpec::from_encoded(&name, admin));
     out
 }
 

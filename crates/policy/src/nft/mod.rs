@@ -21,7 +21,4 @@ pub(crate) mod track;
 
 /// Name of the nftables table for network policy. It is separate from the data plane's, so that
 /// each can be repaired independently.
-pub(crate) const TABLE: &str = "weft-policy";
-
-/// NFLOG group for denied packets.
-pub(crate) const LOG_GROUP: u16 = 6784;
+pub(crate) const TABLE: &str = weft_nftables::layout::tables::POLICY;

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_netlink::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL};
-use weft_nftables::batch::rule_fingerprint;
-use weft_nftables::types::{Chain, Hook};
+use weft_nftables::chain::ChainSpec;
+use weft_nftables::layout::Stage;
+use weft_nftables::types::Chain;
 
 /// Names of the base chains.
-pub(crate) const BASE_CHAINS: [&str; 3] = ["forward", "output", "input"];
+pub(crate) const BASE_CHAINS: [&str; 3] =
+    [Stage::PolicyForward.chain(), Stage::PolicyOutput.chain(), Stage::PolicyInput.chain()];
 /// A further base chain, which does not depend on the policy. [`diff`] leaves it alone.
-pub(crate) const MULTICAST_CHAIN: &str = "multicast";
+pub(crate) const MULTICAST_CHAIN: &str = Stage::PolicyMulticast.chain();
 
 /// The type and flags of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,20 +67,6 @@ pub(crate) struct Set {
     pub elements: Elements,
 }
 
-/// A chain to create, with its rules as encoded expressions.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ChainSpec {
-    pub hook: Option<Hook>,
-    pub rules: Vec<Vec<u8>>,
-}
-
-impl ChainSpec {
-    pub(crate) fn chain(&self) -> Chain {
-        let rules = self.rules.iter().map(|rule| rule_fingerprint(rule)).collect();
-        Chain { hook: self.hook.clone(), rules }
-    }
-}
-
 /// The table as read from the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Observed {
@@ -98,7 +86,7 @@ impl Observed {
             self.sets.insert(name.clone(), Set { shape: *shape, elements: Elements::new() });
         }
         for (name, body) in edit.new_chains.iter().chain(&edit.rewrite) {
-            self.chains.insert(name.clone(), body.chain());
+            self.chains.insert(name.clone(), body.expected());
         }
         for (name, keys) in &edit.remove {
             if let Some(set) = self.sets.get_mut(name) {
@@ -184,7 +172,7 @@ pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
         observed.sets.get(name).is_some_and(|found| !found.shape.is_equivalent(set.shape))
     };
     let rehooked = |(name, body): (&String, &ChainSpec)| {
-        observed.chains.get(name).is_some_and(|found| found.hook != body.hook)
+        observed.chains.get(name).is_some_and(|found| found.hook != body.stage().map(Stage::hook))
     };
     // Rebuild if the table is nearly empty, or if something cannot be changed in place.
     if !observed.live
@@ -204,7 +192,7 @@ pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
     for (name, body) in &desired.chains {
         match observed.chains.get(name) {
             None => edit.new_chains.insert(name.clone(), body.clone()),
-            Some(found) if *found != body.chain() => {
+            Some(found) if *found != body.expected() => {
                 edit.rewrite.insert(name.clone(), body.clone())
             }
             Some(_) => None,

@@ -4,11 +4,11 @@
 //! The copies are untracked, and pass the output hook. Their destination is the group, and their
 //! next hop is the receiver.
 
-use weft_netlink::uapi::NF_INET_LOCAL_OUT;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
+use weft_nftables::layout::Stage;
 use weft_proto::Family;
 
-use super::base_chains::base_chain;
 use super::elements::map_name;
 use super::model::{Edit, MULTICAST_CHAIN, Observed};
 use crate::state::Slot;
@@ -24,11 +24,11 @@ pub(crate) fn with_multicast_chain(mut edit: Edit, observed: &Observed, is_enabl
         .map(|(rule, slot)| rule.lookup(&map_name(slot, family), REG, Some(0)))
     });
     let (name, desired) =
-        (MULTICAST_CHAIN.to_owned(), base_chain(NF_INET_LOCAL_OUT, 0, rules.collect()));
+        (MULTICAST_CHAIN.to_owned(), ChainSpec::at(Stage::PolicyMulticast, rules));
     match observed.chains.get(&name).filter(|_| !edit.reset) {
         None if is_enabled => edit.new_chains.extend([(name, desired)]),
         Some(_) if !is_enabled => edit.old_chains.extend([name]),
-        Some(found) if found.rules != desired.chain().rules => {
+        Some(found) if found.rules != desired.expected().rules => {
             edit.rewrite.extend([(name, desired)]);
         }
         _ => {}

@@ -12,8 +12,9 @@ use weft_nftables::expr::Rule;
 use weft_proto::Family;
 
 use super::dispatch::{dispatch_rule, match_hairpin};
-use super::model::{ChainSpec, Edit, Observed};
+use super::model::{Edit, Observed};
 use crate::state::Slot;
+use weft_nftables::chain::ChainSpec;
 
 /// The chain for one-way flows. It is empty unless `POLICY_ESTABLISHED` is `keep`.
 pub(super) const CHAIN: &str = "one-way";
@@ -29,10 +30,10 @@ pub(crate) fn keep_one_way_flows(edit: &mut Edit, observed: &Observed) {
         [match_hairpin(family).verdict(NFT_RETURN, None), dispatch_rule(Slot::Ingress, family)]
     });
     let rules = check_ingress.chain([Rule::default().verdict(NF_ACCEPT, None)]);
-    let desired = ChainSpec { hook: None, rules: rules.map(Rule::build).collect() };
+    let desired = ChainSpec::new(CHAIN, rules);
     if let Some(created) = edit.new_chains.get_mut(CHAIN) {
         *created = desired;
-    } else if observed.chains.get(CHAIN) == Some(&desired.chain()) {
+    } else if observed.chains.get(CHAIN) == Some(&desired.expected()) {
         edit.rewrite.remove(CHAIN);
     } else {
         edit.rewrite.insert(CHAIN.to_owned(), desired);

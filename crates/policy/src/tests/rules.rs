@@ -7,7 +7,6 @@ use std::time::Duration;
 use super::states::{StateBuilder, ip, isolated, peers_in, rule, set, tcp};
 use super::topology::{BOTH, Node, passes};
 use crate::nflog::decode;
-use crate::nft::LOG_GROUP;
 use crate::nft::kernel;
 use crate::nft::layout::{fixed_layout, layout};
 use crate::nft::model::{diff, rebuild};
@@ -15,6 +14,7 @@ use crate::state::{
     Action, Chain, Direction, Element, Peers, PolicyState, Ports, Protocol, SetKind,
 };
 use weft_netlink::nflog::NflogReader;
+use weft_nftables::layout::signals::DENIAL_LOG_GROUP;
 use weft_testkit::eventually;
 
 const P1: &[&str] = &["10.32.1.2", "fd00:1::2"];
@@ -159,7 +159,7 @@ fn a_flood_from_one_pod_leaves_room_in_the_log_for_others() {
              echo addr add fd00:3::$n/128 dev eth0 nodad
          done | ip -batch -");
     node.install(&StateBuilder::default().chain("in", isolated(IN, vec![]), P1).0);
-    let mut log = node.ns.run(|| NflogReader::open(LOG_GROUP).unwrap());
+    let mut log = node.ns.run(|| NflogReader::open(DENIAL_LOG_GROUP).unwrap());
     for v6 in [false, true] {
         let to = SocketAddr::new(node.address(1, v6), 90);
         let send = |pod: usize, from: IpAddr, packets: usize| {
@@ -189,7 +189,7 @@ fn ingress_denials_do_not_use_up_the_egress_log_limit() {
     let only_one = isolated(OUT, vec![rule(peers_in("one"), Ports::Any, ACCEPT)]);
     let state = StateBuilder::default().pods("one", P1).chain("in", isolated(IN, vec![]), P1);
     node.install(&state.chain("out", only_one, P2).0);
-    let mut log = node.ns.run(|| NflogReader::open(LOG_GROUP).unwrap());
+    let mut log = node.ns.run(|| NflogReader::open(DENIAL_LOG_GROUP).unwrap());
     // The first packet is denied on ingress, and the others on egress.
     let mut all = vec![node.address(1, false)];
     all.extend((10..18).map(|n| ip(&format!("10.32.1.{n}"))));

@@ -124,6 +124,6 @@ pub(super) fn delta(from: &PolicyState, to: &PolicyState) -> Delta {
 /// Returns what reading the kernel would give if it contained exactly `desired`.
 pub(super) fn as_observed(desired: &Desired) -> Observed {
     let chains: BTreeMap<_, _> =
-        desired.chains.iter().map(|(name, body)| (name.clone(), body.chain())).collect();
+        desired.chains.iter().map(|(name, body)| (name.clone(), body.expected())).collect();
     Observed { live: true, sets: desired.sets.clone(), chains }
 }

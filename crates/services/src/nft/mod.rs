@@ -4,4 +4,7 @@ pub(crate) mod rules;
 pub(crate) mod sets;
 pub(crate) mod writer;
 
-pub(crate) const TABLE: &str = "weft-services";
+use weft_nftables::layout::tables;
+use weft_nftables::table::TableId;
+
+pub(crate) const TABLE: TableId = TableId::inet(tables::SERVICES);

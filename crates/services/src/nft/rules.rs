@@ -10,60 +10,36 @@
 //! Frontends map to numbers and not to chains, because the kernel validates every element of a
 //! verdict map whenever one is added.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_dataplane::{
-    FIRST_REQUEST_PRIORITY, FIRST_UNPRIVILEGED_PORT, SELECTION_CHAIN_PRIORITY, longest_free_range,
-};
+use weft_dataplane::{FIRST_REQUEST_PRIORITY, FIRST_UNPRIVILEGED_PORT, longest_free_range};
 use weft_netlink::codec::octets;
 use weft_netlink::uapi::*;
+use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::nat::PortSelection;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::types::Hook;
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::signals::{KUBE_MARK_MASQ, TARGET_FLAG};
+use weft_nftables::set::SetNames;
 use weft_proto::Family;
-use weft_proto::names::{KUBE_MARK_MASQ, POD_GROUP};
+use weft_proto::names::POD_GROUP;
 
-use super::sets::{
-    DROP_TARGET, POOL_SIZE_MASK, REJECT_TARGET, Scope, Set, SharedRule, TARGET_FLAG,
-};
+use super::sets::{DROP_TARGET, POOL_SIZE_MASK, REJECT_TARGET, Scope, Set, SharedRule};
 use crate::model::NodeSettings;
 
-/// Chain priority before that of kube-proxy's DNAT. The first NAT decision wins.
-const PRIORITY_BEFORE_KUBE_PROXY: i32 = NF_IP_PRI_NAT_DST - 10;
-/// Priority of a NAT chain that sees only packets that no other software has translated.
-const PRIORITY_LAST_DNAT: i32 = 0;
-/// Priority of a filter chain that runs directly after all DNAT chains, whatever their priorities.
-const PRIORITY_AFTER_DNAT: i32 = NF_IP_PRI_NAT_DST + 1;
-/// The base chain whose rules show that the table is in effect.
-pub(crate) const ENTRY_CHAIN: &str = "prerouting";
 const SOURCE_RANGES_CHAIN: &str = "source-ranges";
 const IPV4_LOOPBACK_CIDR: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 
-pub(crate) struct ChainSpec {
-    pub name: String,
-    pub hook: Option<Hook>,
-    pub rules: Vec<Rule>,
-}
-
-impl ChainSpec {
-    fn new(name: &str, rules: impl IntoIterator<Item = Rule>) -> Self {
-        Self { name: name.to_owned(), hook: None, rules: rules.into_iter().collect() }
-    }
-
-    fn with_hook(self, kind: &str, hook: u32, priority: i32) -> Self {
-        Self { hook: Some(Hook { kind: kind.to_owned(), hook, priority }), ..self }
-    }
-}
-
 /// Builds the rules that refer to one generation of the sets.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RuleBuilder {
-    pub generation: u32,
+pub(crate) struct RuleBuilder<'a> {
+    pub names: &'a SetNames,
 }
 
-impl RuleBuilder {
+impl RuleBuilder<'_> {
     /// Returns all chains except those of shared rules.
     pub(crate) fn chains(
         self,
@@ -76,7 +52,6 @@ impl RuleBuilder {
                 "inbound",
                 [from_pod().goto("from-pod"), Rule::default().goto("from-outside")],
             ),
-            ChainSpec::new(SOURCE_RANGES_CHAIN, [discard(Rule::default())]),
             ChainSpec::new(
                 "refuse",
                 [Rule::default().reject_with_reset(), Rule::default().reject_port_unreachable()],
@@ -94,19 +69,20 @@ impl RuleBuilder {
         ] {
             chains.extend(self.client_chains(client, maps, settings));
         }
-        chains.extend(self.nat_chains(ENTRY_CHAIN, NF_INET_PRE_ROUTING, "inbound", settings));
-        chains.extend(self.nat_chains("output", NF_INET_LOCAL_OUT, "from-node", settings));
+        let stages = [Stage::ServicePrerouting, Stage::ServicePreroutingUnserved];
+        chains.extend(self.nat_chains(stages, "inbound", settings));
+        let stages = [Stage::ServiceOutput, Stage::ServiceOutputUnserved];
+        chains.extend(self.nat_chains(stages, "from-node", settings));
 
         let translated = |rule: Rule| rule.has_priority_bits(TARGET_FLAG).was_dnat().ct_new();
         // A pod that reaches itself needs SNAT, or its reply would not pass through the node.
         let hairpin = from_pod().routed_to_input_interface().set_mark_bits(KUBE_MARK_MASQ);
         chains.push(ChainSpec::new("hairpin", [hairpin, Rule::default().goto("translated")]));
-        for (name, hook, next) in [
-            ("prerouting-translated", NF_INET_PRE_ROUTING, "hairpin"),
-            ("output-translated", NF_INET_LOCAL_OUT, "translated"),
+        for (stage, next) in [
+            (Stage::ServicePreroutingTranslated, "hairpin"),
+            (Stage::ServiceOutputTranslated, "translated"),
         ] {
-            let chain = ChainSpec::new(name, [translated(Rule::default()).goto(next)]);
-            chains.push(chain.with_hook("filter", hook, PRIORITY_AFTER_DNAT));
+            chains.push(ChainSpec::at(stage, [translated(Rule::default()).goto(next)]));
         }
 
         // The mark is cleared, because a tunnel's outer packet would inherit it.
@@ -120,8 +96,7 @@ impl RuleBuilder {
             udp.masquerade_to(first, last, PortSelection::Random),
             marked(Rule::default()).masquerade(PortSelection::Random),
         ];
-        let postrouting = ChainSpec::new("postrouting", rules);
-        chains.push(postrouting.with_hook("nat", NF_INET_POST_ROUTING, NF_IP_PRI_NAT_SRC));
+        chains.push(ChainSpec::at(Stage::ServiceMasquerade, rules));
         chains.extend(settings.localhost_node_ports.then(loopback_guard_chain));
         chains
     }
@@ -138,8 +113,8 @@ impl RuleBuilder {
                 family,
             )
         };
-        for chain in chains.iter_mut().filter(|chain| chain.name == "from-pod") {
-            chain.rules.splice(..0, Family::ALL.map(apply_choice));
+        for chain in chains.iter_mut().filter(|chain| chain.name() == "from-pod") {
+            chain.rules.splice(..0, Family::ALL.map(apply_choice).map(Rule::build));
         }
         let report_target = Family::ALL.map(|family| {
             let protocol = REG + address_registers(family);
@@ -156,15 +131,13 @@ impl RuleBuilder {
                 .lookup(&self.set(Set::Addresses(Scope::Internal), family), REG, Some(REG))
                 .store_priority()
         });
-        let chain = ChainSpec::new("first-packets", report_target);
-        chains.push(chain.with_hook("filter", NF_INET_POST_ROUTING, SELECTION_CHAIN_PRIORITY + 1));
+        chains.push(ChainSpec::at(Stage::ServiceFirstPackets, report_target));
     }
 
     /// Returns the two NAT chains of a hook: one before those of other software, and one after.
     fn nat_chains(
         self,
-        name: &str,
-        hook: u32,
+        [before, after]: [Stage; 2],
         client: &str,
         settings: &NodeSettings,
     ) -> [ChainSpec; 2] {
@@ -179,14 +152,7 @@ impl RuleBuilder {
             [self.to_cluster_ip(family).jump(client), self.to_cluster_ip(family).goto("unserved")]
         });
         let unallocated = settings.service_cidrs.iter().map(|cidr| to_cidr(*cidr).goto("unserved"));
-        [
-            ChainSpec::new(name, first).with_hook("nat", hook, PRIORITY_BEFORE_KUBE_PROXY),
-            ChainSpec::new(&format!("{name}-unserved"), cluster_ips.chain(unallocated)).with_hook(
-                "nat",
-                hook,
-                PRIORITY_LAST_DNAT,
-            ),
-        ]
+        [ChainSpec::at(before, first), ChainSpec::at(after, cluster_ips.chain(unallocated))]
     }
 
     /// Returns the chains that find a client's target: one for addresses, one for NodePorts.
@@ -265,7 +231,22 @@ impl RuleBuilder {
         ChainSpec::new("unserved", rules)
     }
 
-    pub(crate) fn shared_rule(self, rule: SharedRule) -> Rule {
+    /// Returns the chain that starts with `rule`. `all` has every shared rule that is in use.
+    pub(crate) fn shared_chain(self, rule: SharedRule, all: &BTreeSet<SharedRule>) -> ChainSpec {
+        match rule {
+            SharedRule::AllowPrefix(..) => self.source_ranges_chain(all),
+            _ => ChainSpec::new(&chain_of(rule), [self.shared_rule(rule)]),
+        }
+    }
+
+    /// Returns the chain that drops the clients outside a frontend's source ranges.
+    pub(crate) fn source_ranges_chain(self, all: &BTreeSet<SharedRule>) -> ChainSpec {
+        let prefixes = all.iter().rev().filter(|rule| matches!(rule, SharedRule::AllowPrefix(..)));
+        let allowed = prefixes.map(|rule| self.shared_rule(*rule));
+        ChainSpec::new(SOURCE_RANGES_CHAIN, allowed.chain([discard(Rule::default())]))
+    }
+
+    fn shared_rule(self, rule: SharedRule) -> Rule {
         match rule {
             SharedRule::ChooseEndpoint(family, size) => {
                 self.dnat_by(load_pool(family).load_random(REG + 1, size), Set::Endpoints, family)
@@ -305,7 +286,7 @@ impl RuleBuilder {
     }
 
     fn set(self, set: Set, family: Family) -> String {
-        set.name(family, self.generation)
+        self.names.get(set.name(family))
     }
 }
 
@@ -326,7 +307,7 @@ fn loopback_guard_chain() -> ChainSpec {
     let rules = [Rule::destination, Rule::source].map(|match_address| {
         discard(match_address(Rule::default().family(Family::V4), IPV4_LOOPBACK_CIDR).not_iif("lo"))
     });
-    ChainSpec::new("loopback-guard", rules).with_hook("filter", NF_INET_PRE_ROUTING, NF_IP_PRI_RAW)
+    ChainSpec::at(Stage::LoopbackGuard, rules)
 }
 
 fn address_registers(family: Family) -> u32 {

@@ -9,17 +9,18 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_netlink::codec::{Writer, be16, ip, octets, u32_at};
+use weft_netlink::codec::{be16, ip, octets, u32_at};
 use weft_netlink::uapi::*;
-use weft_nftables::types::{CLASSID, IPV4, IPV6, MARK, PORT, PROTO, concat};
+use weft_nftables::layout::signals::TARGET_FLAG;
+use weft_nftables::set::SetSpec;
+use weft_nftables::types::{CLASSID, IPV4, IPV6, MARK, PORT, PROTO};
 use weft_proto::Family;
 
 use crate::model::Frontend;
 
-/// Distinguishes a target from a tc priority that an application has set.
-pub(crate) const TARGET_FLAG: u32 = 1 << 31;
 const AFFINITY_FLAG: u32 = 1 << 30;
 const POOL_SIZE_BITS: u32 = 13;
 pub(crate) const POOL_SIZE_MASK: u32 = (1 << POOL_SIZE_BITS) - 1;
@@ -30,7 +31,7 @@ pub(crate) const REJECT_TARGET: u32 = TARGET_FLAG;
 pub(crate) const DROP_TARGET: u32 = TARGET_FLAG | 1 << POOL_SIZE_BITS;
 /// Maximum number of session affinity entries per family. Further clients get no affinity.
 const MAX_AFFINITY_ENTRIES: u32 = 131_072;
-const AFFINITY_GC_INTERVAL_MS: u32 = 10_000;
+const AFFINITY_GC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Identifies a pool. `bits` is its target without the size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +87,7 @@ pub(crate) enum Set {
 }
 
 impl Set {
-    pub(crate) fn all() -> impl Iterator<Item = (Self, Family)> {
+    fn all() -> impl Iterator<Item = (Self, Family)> {
         let scopes = [Scope::Internal, Scope::External, Scope::Local];
         let others = [
             Self::Endpoints,
@@ -102,30 +103,28 @@ impl Set {
         sets.chain(others).flat_map(|set| Family::ALL.map(|family| (set, family)))
     }
 
-    /// Returns the name in the kernel. Every rebuild of the table creates a new generation of all
-    /// sets except [`Self::Affinity`].
-    pub(crate) fn name(self, family: Family, generation: u32) -> String {
-        let base = match self {
-            Self::Addresses(Scope::Internal) => "internal",
-            Self::Addresses(Scope::External) => "external",
-            Self::Addresses(Scope::Local) => "local",
-            Self::NodePorts(Scope::Internal) => "internal-node-ports",
-            Self::NodePorts(Scope::External) => "external-node-ports",
-            Self::NodePorts(Scope::Local) => "local-node-ports",
-            Self::Endpoints => "endpoints",
-            Self::ClusterIps => "cluster-ips",
-            Self::Restricted => "restricted",
-            Self::Bypassed => "bypassed",
-            Self::SourceRanges => "source-ranges",
-            Self::Sizes => "sizes",
-            Self::Timeouts => "timeouts",
-            Self::Affinity => return format!("affinity{}", family.version()),
+    /// Returns the name, without a generation.
+    pub(crate) fn name(self, family: Family) -> &'static str {
+        let names = match self {
+            Self::Addresses(Scope::Internal) => ["internal4", "internal6"],
+            Self::Addresses(Scope::External) => ["external4", "external6"],
+            Self::Addresses(Scope::Local) => ["local4", "local6"],
+            Self::NodePorts(Scope::Internal) => ["internal-node-ports4", "internal-node-ports6"],
+            Self::NodePorts(Scope::External) => ["external-node-ports4", "external-node-ports6"],
+            Self::NodePorts(Scope::Local) => ["local-node-ports4", "local-node-ports6"],
+            Self::Endpoints => ["endpoints4", "endpoints6"],
+            Self::ClusterIps => ["cluster-ips4", "cluster-ips6"],
+            Self::Restricted => ["restricted4", "restricted6"],
+            Self::Bypassed => ["bypassed4", "bypassed6"],
+            Self::SourceRanges => ["source-ranges4", "source-ranges6"],
+            Self::Sizes => ["sizes4", "sizes6"],
+            Self::Timeouts => ["timeouts4", "timeouts6"],
+            Self::Affinity => ["affinity4", "affinity6"],
         };
-        format!("{base}{}-{generation}", family.version())
+        names[usize::from(family.is_ipv6())]
     }
 
-    /// Writes the attributes that define the set, except its name.
-    pub(crate) fn write_definition(self, w: &mut Writer, family: Family) {
+    fn spec(self, family: Family) -> SetSpec {
         let address = if family.is_ipv6() { IPV6 } else { IPV4 };
         let (key, data): (&[u32], &[u32]) = match self {
             Self::Addresses(_) => (&[address, PROTO, PORT], &[CLASSID]),
@@ -138,26 +137,18 @@ impl Set {
             Self::Sizes | Self::Timeouts => (&[CLASSID], &[NFT_DATA_VERDICT]),
             Self::Affinity => (&[CLASSID, address], &[address, PORT]),
         };
-        let len = |types: &[u32]| types.iter().map(|it| if *it == IPV6 { 16 } else { 4 }).sum();
-        w.attr_be32(NFTA_SET_KEY_TYPE, concat(key));
-        w.attr_be32(NFTA_SET_KEY_LEN, len(key));
-        let mut flags = 0;
-        if !data.is_empty() {
-            flags |= NFT_SET_MAP;
-            w.attr_be32(NFTA_SET_DATA_TYPE, concat(data));
-            w.attr_be32(NFTA_SET_DATA_LEN, len(data));
-        }
+        let spec = SetSpec::new(self.name(family), key, data);
         if self == Self::Affinity {
-            flags |= NFT_SET_TIMEOUT | NFT_SET_EVAL;
-            w.nest(NFTA_SET_DESC, |w| w.attr_be32(NFTA_SET_DESC_SIZE, MAX_AFFINITY_ENTRIES));
-            w.attr_be32(NFTA_SET_GC_INTERVAL, AFFINITY_GC_INTERVAL_MS);
-        }
-        w.attr_be32(NFTA_SET_FLAGS, flags);
-        // Tell `nft list` that the key (record 0) or the value (record 1) is in host byte order.
-        if let Some(record) = [key, data].iter().position(|types| *types == [CLASSID]) {
-            w.attr(NFTA_SET_USERDATA, &[&[record as u8, 4][..], &1_u32.to_ne_bytes()].concat());
+            spec.dynamic(MAX_AFFINITY_ENTRIES, Duration::ZERO)
+                .with_gc_interval(AFFINITY_GC_INTERVAL)
+        } else {
+            spec
         }
     }
+}
+
+pub(crate) fn set_specs() -> Vec<SetSpec> {
+    Set::all().map(|(set, family)| set.spec(family)).collect()
 }
 
 /// The key of a set element.
@@ -171,7 +162,6 @@ pub(crate) enum Key {
     SourceRange(Frontend, IpNet),
     Size(Family, u32),
     Timeout(PoolId),
-    Affinity(PoolId, IpAddr),
 }
 
 /// The value of a set element.
@@ -210,7 +200,6 @@ impl Key {
             Self::SourceRange(frontend, _) => (Set::SourceRanges, Family::of(frontend.ip)),
             Self::Size(family, _) => (Set::Sizes, family),
             Self::Timeout(pool) => (Set::Timeouts, pool.family),
-            Self::Affinity(pool, _) => (Set::Affinity, pool.family),
         }
     }
 
@@ -226,9 +215,6 @@ impl Key {
                     .concat()
             }
             Self::Size(_, bits) | Self::Timeout(PoolId { bits, .. }) => bits.to_ne_bytes().to_vec(),
-            Self::Affinity(pool, client) => {
-                [&pool.bits.to_ne_bytes()[..], &octets(client)].concat()
-            }
         }
     }
 
@@ -263,12 +249,12 @@ pub(crate) fn encode_endpoint(endpoint: SocketAddr) -> Vec<u8> {
     [&octets(endpoint.ip())[..], &encode_port(endpoint.port())].concat()
 }
 
-/// Decodes an element of [`Set::Affinity`] into its pool, client and endpoint.
-pub(crate) fn decode_affinity(key: &[u8], value: &[u8]) -> Option<(PoolId, IpAddr, SocketAddr)> {
+/// Decodes an element of [`Set::Affinity`] into its pool and endpoint.
+pub(crate) fn decode_affinity(key: &[u8], value: &[u8]) -> Option<(PoolId, SocketAddr)> {
     let client = ip(key.get(4..)?)?;
     let pool = PoolId { family: Family::of(client), bits: u32_at(key, 0)? };
     let (address, port) = value.split_at_checked(pool.family.address_len())?;
-    Some((pool, client, SocketAddr::new(ip(address)?, be16(port.get(..2)?)?)))
+    Some((pool, SocketAddr::new(ip(address)?, be16(port.get(..2)?)?)))
 }
 
 /// The elements to delete and then add in one transaction. Opposite changes cancel each other.

@@ -11,7 +11,7 @@ use weft_netlink::socket::NetlinkError;
 use weft_netlink::thread::poll;
 
 use crate::fastpath::Flows;
-use crate::firewall::first_packet::HANDOVER_QUEUE;
+use weft_nftables::layout::signals::HANDOVER_QUEUE;
 
 /// How often an idle thread checks whether the data plane has stopped.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(5);

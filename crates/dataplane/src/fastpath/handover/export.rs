@@ -22,7 +22,8 @@ use weft_proto::names::BRIDGE;
 
 use super::entries::Timeouts;
 use crate::fastpath::attach::{CLSACT_EGRESS, filter_request};
-use crate::firewall::first_packet::{HANDOVER_QUEUE, tc_priority};
+use crate::firewall::first_packet::tc_priority;
+use weft_nftables::layout::signals::HANDOVER_QUEUE;
 
 /// The preference of the tc filter that exports the IPv4 table. That for IPv6 has the next one.
 const EXPORT_FILTER_PRIORITY: u32 = 6786;

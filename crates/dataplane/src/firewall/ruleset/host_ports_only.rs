@@ -6,10 +6,11 @@ use std::net::IpAddr;
 
 use weft_netlink::codec::ip;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_nftables::types::{Chain, Hook};
+use weft_nftables::chain::ChainSpec;
+use weft_nftables::layout::Stage;
 
-use super::{CHAINS, HOST_PORT_CHAINS, add_host_port_rules, parse_host_port};
-use crate::firewall::spec::{ElementKey, Elements, RuleSpec, Ruleset};
+use super::{HOST_PORT_STAGES, add_host_port_rules, parse_host_port};
+use crate::firewall::spec::{ElementKey, Elements, Ruleset};
 use crate::firewall::transaction;
 
 /// Reduces weft's nftables table to the host ports of the pods at `addresses`, in one transaction.
@@ -45,15 +46,7 @@ fn pod_of(element: &ElementKey, value: &[u8]) -> Option<IpAddr> {
 }
 
 fn reduced_ruleset() -> Ruleset {
-    let mut out = Ruleset::default();
-    let postrouting = CHAINS.iter().filter(|(name, _)| *name == "postrouting");
-    for (name, hook) in HOST_PORT_CHAINS.iter().chain(postrouting) {
-        let hook =
-            hook.map(|(kind, hook, priority)| Hook { kind: kind.to_owned(), hook, priority });
-        out.table.chains.insert((*name).to_owned(), Chain { hook, rules: Vec::new() });
-    }
-    add_host_port_rules(None, None, &mut |chain, rule| {
-        out.rules.push(RuleSpec { chain, expressions: rule.build() });
-    });
-    out
+    let stages = HOST_PORT_STAGES.into_iter().chain([Stage::Masquerade]);
+    let chains = stages.map(|stage| ChainSpec::at(stage, [])).collect();
+    Ruleset::new(chains, |add| add_host_port_rules(None, None, add))
 }

@@ -62,8 +62,8 @@ fn only_required_base_chains_exist() {
 
 /// Returns true if the rule's first comparison rejects most packets and the kernel evaluates
 /// everything up to it inline (`expr.rs` lists what needs a function call).
-fn is_cheap(rule: &RuleSpec) -> bool {
-    let all: Vec<_> = expressions(&rule.expressions).collect();
+fn is_cheap(rule: &[u8]) -> bool {
+    let all: Vec<_> = expressions(rule).collect();
     let first = all.iter().position(|(name, _)| name == "cmp").unwrap();
     all[..=first].iter().all(|(name, data)| {
         let number = |kind| attr(data, kind).and_then(be32).unwrap();
@@ -79,11 +79,8 @@ fn is_cheap(rule: &RuleSpec) -> bool {
 #[test]
 fn most_rules_are_cheap_for_non_matching_packets() {
     for encryption in [EncryptionMode::Off, EncryptionMode::Prefer, EncryptionMode::Require] {
-        let all = rules(true, encryption).rules;
-        let costly = |chain: &str| {
-            let of_chain = all.iter().filter(|rule| rule.chain == chain);
-            of_chain.filter(|rule| !is_cheap(rule)).count()
-        };
+        let all = rules(true, encryption).chains;
+        let costly = |chain: &str| all[chain].rules.iter().filter(|rule| !is_cheap(rule)).count();
         // The only expensive rules match the relay mark, tunnel-to-tunnel forwarding, and busy
         // connections.
         assert_eq!(["guard", "local", "arriving", "forward"].map(costly), [1, 0, 0, 2]);

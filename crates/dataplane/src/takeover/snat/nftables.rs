@@ -6,8 +6,8 @@ use weft_netlink::codec::{Writer, attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::batch::ignore_enoent;
+use weft_nftables::layout::tables::NFT_TABLE;
 use weft_proto::Family;
-use weft_proto::names::NFT_TABLE;
 
 use super::{Action, EgressNat, Matches, Rule, cidr};
 use crate::foreign::forward_chains::{cmp_value, expressions};

@@ -1,0 +1,130 @@
+//! The description of sets, maps and their elements.
+
+use std::time::Duration;
+
+use weft_netlink::codec::Writer;
+use weft_netlink::uapi::*;
+
+use crate::types::{CLASSID, IFNAME, IPV6, concat};
+
+/// The definition of a set or map.
+#[derive(Debug, Clone)]
+pub struct SetSpec {
+    pub(crate) name: &'static str,
+    key: Vec<u32>,
+    value: Vec<u32>,
+    dynamic: Option<DynamicSet>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct DynamicSet {
+    capacity: u32,
+    timeout: Duration,
+    gc_interval: Option<Duration>,
+}
+
+impl SetSpec {
+    /// Describes a set or map that only user space changes. `name` has no generation. `key` and `value`
+    /// have the [data types](crate::types) of their fields; `value` is empty for a set.
+    pub fn new(name: &'static str, key: &[u32], value: &[u32]) -> Self {
+        Self { name, key: key.into(), value: value.into(), dynamic: None }
+    }
+
+    /// Allows rules to change the set. With a zero `timeout`, an element expires only if its rule says
+    /// so.
+    #[must_use]
+    pub fn dynamic(self, capacity: u32, timeout: Duration) -> Self {
+        Self { dynamic: Some(DynamicSet { capacity, timeout, gc_interval: None }), ..self }
+    }
+
+    /// Sets how often the kernel frees the expired elements of a dynamic set.
+    #[must_use]
+    pub fn with_gc_interval(self, interval: Duration) -> Self {
+        let dynamic = self.dynamic.map(|set| DynamicSet { gc_interval: Some(interval), ..set });
+        Self { dynamic, ..self }
+    }
+
+    pub(crate) fn is_dynamic(&self) -> bool {
+        self.dynamic.is_some()
+    }
+
+    pub(crate) fn is_verdict_map(&self) -> bool {
+        self.value == [NFT_DATA_VERDICT]
+    }
+
+    pub(crate) fn write_definition(&self, w: &mut Writer) {
+        let len = |types: &[u32]| {
+            types.iter().map(|field| if [IPV6, IFNAME].contains(field) { 16 } else { 4 }).sum()
+        };
+        w.attr_be32(NFTA_SET_KEY_TYPE, concat(&self.key));
+        w.attr_be32(NFTA_SET_KEY_LEN, len(&self.key));
+        let mut flags = 0;
+        if !self.value.is_empty() {
+            flags |= NFT_SET_MAP;
+            w.attr_be32(NFTA_SET_DATA_TYPE, concat(&self.value));
+            w.attr_be32(NFTA_SET_DATA_LEN, len(&self.value));
+        }
+        if let Some(DynamicSet { capacity, timeout, gc_interval }) = self.dynamic {
+            // Without the timeout flag, newer kernels never free the elements that a rule has deleted.
+            flags |= NFT_SET_EVAL | NFT_SET_TIMEOUT;
+            w.nest(NFTA_SET_DESC, |w| w.attr_be32(NFTA_SET_DESC_SIZE, capacity));
+            w.attr(NFTA_SET_TIMEOUT, &(timeout.as_millis() as u64).to_be_bytes());
+            if let Some(interval) = gc_interval {
+                w.attr_be32(NFTA_SET_GC_INTERVAL, interval.as_millis() as u32);
+            }
+        }
+        w.attr_be32(NFTA_SET_FLAGS, flags);
+        // Tell `nft list` that the key (record 0) or the value (record 1) is in host byte order.
+        let records = (0..)
+            .zip([&self.key, &self.value])
+            .filter(|(_, types)| matches!(types[..], [CLASSID | IFNAME]));
+        let data: Vec<u8> = records
+            .flat_map(|(record, _)| [record, 4].into_iter().chain(1_u32.to_ne_bytes()))
+            .collect();
+        w.attr(NFTA_SET_USERDATA, &data);
+    }
+}
+
+/// An element of a set or map.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Element {
+    /// The set's name, without a generation.
+    pub set: &'static str,
+    /// The key, with each field padded to four bytes.
+    pub key: Vec<u8>,
+    /// The value. It is empty for a set, and names the chain to jump to in a verdict map.
+    pub value: Vec<u8>,
+}
+
+/// One generation of a table's sets. Dynamic sets belong to no generation.
+#[derive(Debug, Clone)]
+pub struct SetNames {
+    pub(crate) specs: Vec<SetSpec>,
+    pub(crate) generation: u32,
+}
+
+impl SetNames {
+    /// Names the sets of the first generation.
+    pub fn new(specs: Vec<SetSpec>) -> Self {
+        Self { specs, generation: 1 }
+    }
+
+    /// Returns the name by which rules must refer to a set.
+    pub fn get(&self, set: &str) -> String {
+        if self.spec(set).is_some_and(SetSpec::is_dynamic) {
+            set.to_owned()
+        } else {
+            format!("{set}-{}", self.generation)
+        }
+    }
+
+    pub(crate) fn spec(&self, set: &str) -> Option<&SetSpec> {
+        self.specs.iter().find(|spec| spec.name == set)
+    }
+}
+
+/// Splits the name of a set in the kernel into its base and its generation.
+pub(crate) fn split_generation(name: &str) -> Option<(&str, u32)> {
+    let (base, generation) = name.rsplit_once('-')?;
+    Some((base, generation.parse().ok()?))
+}
