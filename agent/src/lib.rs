@@ -24,6 +24,7 @@ mod standby;
 mod start;
 mod starting_backend;
 mod status;
+mod table_repairs;
 mod tcp;
 mod wiring;
 

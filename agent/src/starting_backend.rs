@@ -198,6 +198,7 @@ impl StatusBackend for StartingBackend {
             services: None,
             load_balancer: None,
             multicast: None,
+            table_repairs: [].into(),
             kubernetes: self.kube.as_ref().map(|kube| kube.status(None)),
             policy: None,
             conditions,

@@ -43,6 +43,7 @@ use weft_proto::wire::v1::Failure;
 use weft_services::ServiceProxy;
 
 use crate::readiness::ReadinessSources;
+use crate::table_repairs;
 
 /// Assembles this node's status from the reports of all components.
 pub(crate) struct StatusReporter {
@@ -125,6 +126,7 @@ impl StatusReporter {
             services: self.services.as_deref().and_then(ServiceProxy::status),
             load_balancer: self.balancer.as_deref().map(Balancer::status),
             multicast: self.multicast.as_ref().map(Multicast::status),
+            table_repairs: table_repairs::counts(),
             kubernetes: self.kubernetes.as_deref().map(KubeContext::status),
         }
     }
@@ -139,6 +141,9 @@ impl StatusReporter {
     ) -> Vec<Condition> {
         let mut all = self.dataplane.conditions();
         weft_pods::sweep::name_conflicting_pods(&self.ipam, &mut all);
+        if all.iter().all(|condition| condition.reason != Reason::KernelFight) {
+            all.extend(table_repairs::condition());
+        }
         all.extend(self.encryption.conditions());
         all.extend(self.policy.engine_conditions());
         all.extend(self.conditions.all());

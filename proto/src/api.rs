@@ -279,6 +279,9 @@ pub struct Status {
     /// Multicast groups. Absent if multicast is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multicast: Option<multicast::MulticastStatus>,
+    /// The repairs of each optional feature's nftables tables, by family and name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub table_repairs: BTreeMap<String, u64>,
     /// Connection to the Kubernetes API server. Absent if there is no API server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesStatus>,

@@ -258,6 +258,12 @@ fn write_dataplane(out: &mut MetricsWriter, status: &Status) {
         "Changes made to the kernel after the first reconciliation.",
         d.repairs,
     );
+    if !status.table_repairs.is_empty() {
+        let help = "Rebuilds of an nftables table after another program may have changed it.";
+        let counts =
+            status.table_repairs.iter().map(|(table, count)| (table.as_str(), *count as f64));
+        out.labeled(("weft_nftables_repairs_total", "counter", help), "table", counts);
+    }
 }
 
 fn write_overlay(out: &mut MetricsWriter, status: &Status) {

@@ -101,6 +101,7 @@ pub fn status() -> Status {
         policy: Some(policy()),
         load_balancer: None,
         multicast: None,
+        table_repairs: [].into(),
         services: None,
         kubernetes: Some(KubernetesStatus {
             server: "https://10.96.0.1".into(),

@@ -107,6 +107,7 @@ impl StatusBackend for CountingBackend {
             services: None,
             load_balancer: None,
             multicast: None,
+            table_repairs: [].into(),
             kubernetes: None,
         }
     }
