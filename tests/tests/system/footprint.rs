@@ -9,6 +9,8 @@ use weft_tests::policy_lab::PolicyLab;
 use weft_tests::stats::{ms, percentile, process_cpu_ticks};
 use weft_tests::{Cluster, Result, binaries};
 
+use crate::leftovers::ALL_FEATURES;
+
 #[test]
 fn the_shim_is_small_and_quick() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
@@ -37,14 +39,7 @@ fn the_shim_is_small_and_quick() -> Result {
 fn memory_of_an_idle_agent_with_an_api_server_and_pods() -> Result {
     const PODS_PER_NODE: usize = 30;
     const MEASUREMENT_WINDOW: Duration = Duration::from_secs(30);
-    let all_features = [
-        ("SERVICE_PROXY", "on"),
-        ("LOAD_BALANCER_RANGE", "172.31.117.200/29"),
-        ("FLOW_HISTORY", "on"),
-        ("MULTICAST", "shop"),
-        ("FAST_PATH", "first-packet"),
-    ];
-    for (title, settings) in [("defaults", &[][..]), ("all features", &all_features)] {
+    for (title, settings) in [("defaults", &[][..]), ("all features", &ALL_FEATURES)] {
         let mut lab = PolicyLab::start(|builder| {
             settings.iter().fold(builder, |builder, (name, value)| builder.env(name, value))
         })?;

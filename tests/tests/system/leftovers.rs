@@ -12,7 +12,7 @@ use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, manifest, wait_until};
 use crate::kubernetes::run_cleanup;
 use crate::load_balancer::lab::resource;
 
-const ALL_FEATURES: [(&str, &str); 5] = [
+pub(crate) const ALL_FEATURES: [(&str, &str); 5] = [
     ("SERVICE_PROXY", "on"),
     ("LOAD_BALANCER_RANGE", "172.31.117.200-172.31.117.202"),
     ("MULTICAST", "all"),

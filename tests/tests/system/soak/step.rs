@@ -9,7 +9,7 @@ use super::model::{
 const MIN_PODS: usize = 4;
 const MAX_PODS: usize = 7;
 /// The commands for `nft` that damage the rules. Those for a missing table do nothing.
-const DAMAGE: [&str; 8] = [
+const DAMAGE: [&str; 13] = [
     "flush ruleset",
     "flush table inet weft",
     "delete table inet weft",
@@ -18,6 +18,11 @@ const DAMAGE: [&str; 8] = [
     "delete table ip weft-lb",
     "flush table ip weft-lb",
     "delete table netdev weft-lb",
+    "add table inet weft { flags dormant; }",
+    "add table inet weft-policy { flags dormant; }",
+    "add table inet weft-services { flags dormant; }",
+    "add table ip weft-lb { flags dormant; }",
+    "add table netdev weft-lb { flags dormant; }",
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -114,7 +114,7 @@ impl Testbed {
             }
             Step::Damage(node, command) => {
                 let tables = cluster.node(node).exec(&["nft", "list tables"])?;
-                let table = command.split_once(' ').map(|(_, table)| table);
+                let table = command.split_once(' ').and_then(|(_, rest)| rest.split(" {").next());
                 if table == Some("ruleset") || tables.lines().any(|line| Some(line) == table) {
                     cluster.node(node).exec(&["nft", command])?;
                 }
