@@ -25,6 +25,7 @@ use weft_health::settings::comment_as_key;
 use weft_health::tracker::ConditionTracker;
 use weft_health::{Conditions, disk_space, slow_disk};
 use weft_host::pending_tasks::PendingTasks;
+use weft_kube::services::ServiceCatalog;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_multicast::{Multicast, MulticastInputs};
@@ -187,7 +188,8 @@ pub(crate) async fn wire(
         fast_path: dataplane.flows(),
         protected: protected.subscribe(),
     };
-    let services = ServiceProxy::start(inputs, &mut tasks)?;
+    let catalog = ServiceCatalog::default();
+    let services = ServiceProxy::start(inputs, &catalog, &mut tasks)?;
 
     let inputs = BalancerInputs {
         config: config.clone(),
@@ -203,7 +205,15 @@ pub(crate) async fn wire(
             move |condition| conditions.set(Reason::LoadBalancerOff, condition)
         }),
     };
-    let balancer = Balancer::start(inputs, &mut tasks)?;
+    let balancer = Balancer::start(inputs, &catalog, &mut tasks)?;
+    if let Some(kube) = &kube {
+        let members = consensus.clone();
+        let api = kube.watch_client().with_agent_count(move || members.ledger().members().count());
+        tasks.add(async move {
+            catalog.run(api).await;
+            std::future::pending::<()>().await;
+        });
+    }
     tasks.add(protected.run(mesh.watch()));
 
     let readiness = ReadinessSources {

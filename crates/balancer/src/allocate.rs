@@ -9,10 +9,11 @@ use weft_kube::protected::SYSTEM_NAMESPACE;
 use weft_proto::Family;
 
 use crate::cluster::Liveness;
-use crate::objects::{Service, oldest_first};
+use crate::objects::{assigned_condition, oldest_first};
 use crate::plan::Context;
 use crate::resources::Pool;
 use crate::sharing::{Applicant, Holders};
+use weft_kube::services::Service;
 
 /// Maximum number of addresses that are assigned to Services.
 const MAX_ADDRESSES: usize = 4096;
@@ -57,7 +58,7 @@ pub(crate) fn allocate(
     by_last_change
         .sort_by_cached_key(|service| service.metadata.resource_version.parse::<u64>().ok());
     for service in by_last_change {
-        allocator.hold(service, &service.addresses());
+        allocator.hold(service, &service.ingress_ips());
     }
     for service in &applicants {
         allocator.hold(service, unconfirmed.get(service.key).map_or(&[], Vec::as_slice));
@@ -99,15 +100,15 @@ impl<'a> Allocator<'a> {
     }
 
     fn assign(&mut self, service: &Applicant<'a>, unconfirmed: Option<&Vec<IpAddr>>) -> Assignment {
-        let mut current = unconfirmed.cloned().unwrap_or_else(|| service.addresses());
+        let mut current = unconfirmed.cloned().unwrap_or_else(|| service.ingress_ips());
         let is_known = |it: &IpAddr| {
             self.context.settings.pool_of(*it).is_some()
                 || self.context.config.load_balancer.uses_node_addresses
                     && self.node_addresses.contains(it)
         };
-        let was_assigned = service.assigned_condition().is_some_and(|it| it.status == "True");
+        let was_assigned = assigned_condition(service).is_some_and(|it| it.status == "True");
         if service.has_ingress()
-            && !service.addresses().iter().any(is_known)
+            && !service.ingress_ips().iter().any(is_known)
             && (!was_assigned || self.context.settings.has_invalid_pool)
         {
             let error = "its current address is in no valid pool, so weft does not announce it";
@@ -308,11 +309,10 @@ impl<'a> Allocator<'a> {
         family: Family,
     ) -> Result<Vec<IpAddr>, String> {
         let key = service.metadata.key();
-        let endpoints =
-            self.context.objects.slices_of(&key).flat_map(|it| it.endpoints.iter().flatten());
+        let endpoints = self.context.objects.slices_of(&key).flat_map(|slice| &slice.endpoints);
         let hosts: BTreeSet<&str> = endpoints
-            .filter(|it| service.has_local_policy() && it.is_serving())
-            .map(crate::objects::Endpoint::node)
+            .filter(|endpoint| service.has_local_policy() && endpoint.is_serving)
+            .map(|endpoint| &*endpoint.node)
             .collect();
         let nodes = self.context.cluster.members.iter().filter(|(name, it)| {
             it.liveness != Liveness::Down && (hosts.is_empty() || hosts.contains(name.as_str()))

@@ -135,7 +135,7 @@ impl Inputs {
 
     fn snapshot(&mut self) -> Snapshot {
         Snapshot {
-            objects: self.store.objects.copy_for_cache(),
+            objects: self.store.objects.clone(),
             valid_specs: self.settings.valid_specs.clone(),
             passwords: self.passwords.clone(),
             lan: self.lan.clone(),
@@ -180,8 +180,10 @@ impl Engine {
         let previous_rules = PreviousRules::read()?;
         lan.claimed.extend(&previous_rules.claimed);
         lock(&outputs.probed_nodes).clone_from(&probed_nodes);
-        let (mut store, settings) =
-            (Store::new(objects), Settings { valid_specs, ..Settings::default() });
+        let (mut store, settings) = (
+            Store { objects, ..Store::default() },
+            Settings { valid_specs, ..Settings::default() },
+        );
         store.changes.settings = true;
         Ok(Self {
             inputs: Inputs {

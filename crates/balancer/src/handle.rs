@@ -21,6 +21,7 @@ use weft_kube::Kube;
 use weft_kube::events::Emitter;
 use weft_kube::problem_events::publish_problems;
 use weft_kube::protected::Protected;
+use weft_kube::services::{ServiceCatalog, Subscription};
 use weft_layer2::{Announcer, AnnouncerConfig, NodeKey, TICK};
 use weft_mesh::MeshHandle;
 use weft_nftables::table::TableId;
@@ -38,7 +39,7 @@ use crate::nft::TABLE;
 use crate::plan::egress::Attachment;
 use crate::plan::routes::PASSWORD_SECRET;
 use crate::problem::{Problem, Subject};
-use crate::{cache, port_usage};
+use crate::{cache, objects, port_usage};
 
 /// Number of updates that may wait for the engine. One update can be a page of 500 objects.
 const INPUT_QUEUE_LEN: usize = 64;
@@ -80,7 +81,11 @@ pub struct Balancer {
 
 impl Balancer {
     /// Starts the load balancer if it is configured, and otherwise removes what it has left.
-    pub fn start(inputs: BalancerInputs, tasks: &mut PendingTasks) -> Result<Option<Arc<Self>>> {
+    pub fn start(
+        inputs: BalancerInputs,
+        catalog: &ServiceCatalog,
+        tasks: &mut PendingTasks,
+    ) -> Result<Option<Arc<Self>>> {
         let BalancerInputs {
             config,
             kubernetes,
@@ -102,8 +107,7 @@ impl Balancer {
             leftovers::write_marker(&config);
             remove(&config)?;
             tasks.add(async move {
-                leftovers::monitor(&config, &kube.watch_client(), &consensus, &report_leftovers)
-                    .await;
+                leftovers::monitor(&config, &kube, &consensus, &report_leftovers).await;
             });
             return Ok(None);
         }
@@ -135,7 +139,13 @@ impl Balancer {
             is_stopping: AtomicBool::new(false),
             engine: Mutex::default(),
         });
-        tasks.add(balancer.clone().run(observer, ipam, kube, events));
+        tasks.add(balancer.clone().run(
+            observer,
+            ipam,
+            kube,
+            events,
+            catalog.subscribe(objects::is_relevant),
+        ));
         Ok(Some(balancer))
     }
 
@@ -146,6 +156,7 @@ impl Balancer {
         ipam: Arc<IpamService>,
         kube: Kube,
         events: Emitter,
+        services: Subscription,
     ) {
         let cluster = loop {
             match observer.observe() {
@@ -173,7 +184,7 @@ impl Balancer {
             () = port_usage::monitor(&self.outputs) => {}
             () = follow_cluster(observer, &self.outputs, &engine) => {}
             () = follow_passwords(&kube, self.outputs.password_keys.subscribe(), &engine) => {}
-            () = watches::run(api, &self.config.node_name, engine.clone()) => {}
+            () = watches::run(api, services, &self.config.node_name, engine.clone()) => {}
             () = writer::run(kube.clone(), events.clone(), self.outputs.writes.subscribe()) => {}
             () = publish_problems(&events, problems, Subject::reference) => {}
         }

@@ -6,19 +6,19 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_config::Config;
 use weft_host::text::join_first;
 use weft_host::{aligned_timer, files};
-use weft_kube::watch::{Collection, ObservedClient, Update, list_and_watch};
+use weft_kube::Kube;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::api::egress_ips::{Lookup, find_egress_ip};
 use crate::api::writer::{NewStatus, to_json};
 use crate::cache;
-use crate::objects::Service;
+use crate::objects::assigned_condition;
+use weft_kube::services::Service;
 
 /// Marks a `STATE_DIR` whose node has run the load balancer. Other nodes never list Services.
 const MARKER_FILE: &str = "load-balancer-was-on";
@@ -53,7 +53,7 @@ pub(crate) fn write_marker(config: &Config) {
 /// Checks for leftovers whenever this node is the leader. Runs forever.
 pub(crate) async fn monitor(
     config: &Config,
-    api: &ObservedClient,
+    kube: &Kube,
     consensus: &ConsensusHandle,
     report: &ReportLeftovers,
 ) {
@@ -62,7 +62,7 @@ pub(crate) async fn monitor(
         if !consensus.is_leader() {
             report(None);
         } else if Instant::now() >= next_check {
-            let result = check(config, api).await;
+            let result = check(config, kube).await;
             let is_clean = matches!(result, Ok(None));
             next_check =
                 Instant::now() + if is_clean { IDLE_CHECK_INTERVAL } else { RECHECK_INTERVAL };
@@ -77,11 +77,11 @@ pub(crate) async fn monitor(
 /// The API server has not answered. Other conditions report that.
 struct RequestFailed;
 
-async fn check(config: &Config, api: &ObservedClient) -> Result<Option<Condition>, RequestFailed> {
+async fn check(config: &Config, kube: &Kube) -> Result<Option<Condition>, RequestFailed> {
     let condition = |message: String, hint: String| {
         Some(Condition::new(Health::Degraded, Reason::LoadBalancerOff, message, hint))
     };
-    match find_egress_ip(api).await {
+    match find_egress_ip(&kube.watch_client()).await {
         Lookup::Found(name) => {
             return Ok(condition(
                 format!(
@@ -100,7 +100,13 @@ async fn check(config: &Config, api: &ObservedClient) -> Result<Option<Condition
     if !marker_path(config).exists() {
         return Ok(None);
     }
-    let services = list_assigned_services(api).await?;
+    let mut services = Vec::new();
+    let collect_assigned = |service: Service| {
+        if assigned_condition(&service).is_some() && service.has_ingress() {
+            services.push(service.metadata.key());
+        }
+    };
+    kube.visit_all_services(collect_assigned).await.map_err(|_| RequestFailed)?;
     let Some((namespace, name)) = services.first().and_then(|key| key.split_once('/')) else {
         let _ = files::remove(&marker_path(config));
         return Ok(None);
@@ -116,31 +122,4 @@ async fn check(config: &Config, api: &ObservedClient) -> Result<Option<Condition
             serde_json::json!({"status": to_json(&NewStatus::Released)})
         ),
     ))
-}
-
-/// Returns the keys of the Services that have an address from weft.
-async fn list_assigned_services(api: &ObservedClient) -> Result<Vec<String>, RequestFailed> {
-    let (sender, mut updates) = mpsc::channel::<Update<Service>>(1);
-    let collection = Collection::paged("/api/v1/services");
-    let watch = list_and_watch(api.clone(), collection, sender, |update| update);
-    let first_list = async {
-        let mut keys = Vec::new();
-        loop {
-            match updates.recv().await {
-                Some(Update::Items(services)) => {
-                    let assigned = services.iter().filter(|service| {
-                        service.assigned_condition().is_some() && service.has_ingress()
-                    });
-                    keys.extend(assigned.map(|service| service.metadata.key()));
-                }
-                Some(Update::End(_)) => return Ok(keys),
-                Some(Update::Failed(_)) | None => return Err(RequestFailed),
-                Some(_) => {}
-            }
-        }
-    };
-    tokio::select! {
-        keys = first_list => keys,
-        () = watch => Err(RequestFailed),
-    }
 }

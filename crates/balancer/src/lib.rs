@@ -29,6 +29,7 @@ mod resources;
 mod settings;
 mod sharing;
 mod store;
+mod stored_slices;
 #[cfg(test)]
 mod tests;
 

@@ -5,11 +5,11 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 use weft_config::LoadBalancerConfig;
 
-use crate::objects::Labels;
 use crate::plan::routes::PASSWORD_SECRET;
 use crate::resources::{API_VERSION, Resource, Selector};
 use crate::settings::{Settings, ValidSpecs};
 use crate::store::Objects;
+use weft_kube::objects::Labels;
 
 /// The result of [`convert`].
 #[derive(Debug)]

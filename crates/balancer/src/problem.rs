@@ -5,8 +5,8 @@ use weft_host::text::sanitize;
 use weft_kube::protected::SYSTEM_NAMESPACE;
 use weft_proto::api::{Condition, Health, Reason};
 
-use crate::objects::Metadata;
 use crate::resources::API_VERSION;
+use weft_kube::objects::Metadata;
 
 /// Identifies an API object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

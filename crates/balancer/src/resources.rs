@@ -15,15 +15,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use weft_bgp::Community;
 use weft_config::AddressRange;
 
-use crate::objects::{Labels, Object};
+use weft_kube::objects::{Labels, Object};
 
 pub(crate) const API_VERSION: &str = "weft.io/v1alpha1";
 
 pub(crate) type Resource = Object<serde_json::Value, ResourceStatus>;
-
-impl weft_kube::watch::Watched for Resource {
-    const KEEP_IF_UNDECODABLE: bool = true;
-}
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

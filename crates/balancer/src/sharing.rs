@@ -6,7 +6,7 @@ use std::ops::Deref;
 
 use weft_kube::protected::Protected;
 
-use crate::objects::Service;
+use weft_kube::services::Service;
 
 const PORTS_PER_WORD: u16 = u64::BITS as u16;
 

@@ -1,21 +1,24 @@
 //! Holds the watched objects, and tracks what has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use weft_kube::services::{Service, ServiceChanges, Slice};
 use weft_kube::watch::{Failure, ListProgress, Update};
 
-use crate::objects::{EndpointSlice, Labels, Node, Object, Service};
+use crate::objects::Node;
 use crate::resources::Resource;
+use crate::stored_slices::{self, SlicesByService};
+use weft_kube::objects::{Labels, Object};
 
 /// Number of variants of [`ApiUpdate`].
-const COLLECTIONS: usize = 8;
+const COLLECTIONS: usize = 7;
 static NO_LABELS: Labels = Labels::new();
 
 #[allow(clippy::large_enum_variant, reason = "the whole update is boxed while it is queued")]
 pub(crate) enum ApiUpdate {
-    Services(Update<Service>),
-    Slices(Update<EndpointSlice>),
+    Services(ServiceChanges),
     Node(Update<Node>),
     Namespaces(Update<Object>),
     Pods(Update<Object>),
@@ -30,8 +33,9 @@ pub(crate) enum ApiUpdate {
 pub(crate) struct Objects {
     /// The Services that are load balancers, or still have weft's condition.
     pub services: BTreeMap<String, Service>,
-    /// The slices of each Service.
-    pub slices: BTreeMap<String, BTreeMap<String, Box<EndpointSlice>>>,
+    /// The slices of each of those Services.
+    #[serde(with = "stored_slices")]
+    pub slices: SlicesByService,
     /// This node's Node.
     pub nodes: BTreeMap<String, Node>,
     pub namespaces: BTreeMap<String, Object>,
@@ -51,21 +55,8 @@ impl Objects {
         self.namespaces.get(name).map_or(&NO_LABELS, |it| &it.metadata.labels)
     }
 
-    pub(crate) fn slices_of(&self, service: &str) -> impl Iterator<Item = &EndpointSlice> {
-        self.slices.get(service).into_iter().flat_map(BTreeMap::values).map(Box::as_ref)
-    }
-
-    /// Returns a copy without the slices of Services that are not load balancers.
-    pub(crate) fn copy_for_cache(&mut self) -> Self {
-        let all = std::mem::take(&mut self.slices);
-        let slices = self
-            .services
-            .keys()
-            .filter_map(|key| Some((key.clone(), all.get(key)?.clone())))
-            .collect();
-        let copy = Self { slices, ..self.clone() };
-        self.slices = all;
-        copy
+    pub(crate) fn slices_of(&self, service: &str) -> impl Iterator<Item = &Slice> {
+        self.slices.get(service).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
     }
 }
 
@@ -99,38 +90,39 @@ impl Watches {
         self.lists.get(resource).is_some_and(|list| list.has_completed)
     }
 
-    fn progress<T>(&mut self, resource: &'static str, update: &Update<T>) -> &mut ListProgress {
-        match update {
-            Update::Failed(
-                Failure::Forbidden(why) | Failure::Unavailable(why) | Failure::Busy(why, _),
-            ) => self.failures.insert(resource, why.clone()),
+    fn record_outcome(&mut self, resource: &'static str, failure: Option<&Failure>) {
+        match failure {
+            Some(Failure::Forbidden(why) | Failure::Unavailable(why) | Failure::Busy(why, _)) => {
+                self.failures.insert(resource, why.clone())
+            }
             _ => self.failures.remove(resource),
         };
-        self.lists.entry(resource).or_default()
     }
 
-    /// Applies an update to the objects that `is_relevant` accepts, and returns the changed keys.
+    /// Applies an update to the objects, and returns true if any has changed.
     fn apply<Spec: Default + PartialEq, Status: Default + PartialEq>(
         &mut self,
         resource: &'static str,
         update: Update<Object<Spec, Status>>,
         objects: &mut BTreeMap<String, Object<Spec, Status>>,
-        is_relevant: fn(&Object<Spec, Status>) -> bool,
-    ) -> Vec<String> {
-        let list = self.progress(resource, &update);
+    ) -> bool {
+        self.record_outcome(resource, update.failure());
+        let list = self.lists.entry(resource).or_default();
         // The CRDs are optional. Known objects stay, because a starting API server can return 404.
         list.has_completed |= matches!(update, Update::Failed(Failure::Absent));
-        let mut changed = Vec::new();
-        for (key, object) in list.changes(update, objects.keys(), |it| it.metadata.key()) {
-            let (old, mut new) = (objects.remove(&key), object.filter(is_relevant));
+        let mut has_changed = false;
+        for (key, mut new) in list.changes(update, objects.keys(), |object| object.metadata.key()) {
             if let (Some(object), "nodes" | "pods" | "namespaces") = (&mut new, resource) {
                 // These are never patched, and most of their updates change nothing else.
                 object.metadata.resource_version.clear();
             }
-            changed.extend((old != new).then(|| key.clone()));
-            objects.extend(new.map(|it| (key, it)));
+            has_changed |= objects.get(&key) != new.as_ref();
+            match new {
+                Some(object) => objects.insert(key, object),
+                None => objects.remove(&key),
+            };
         }
-        changed
+        has_changed
     }
 }
 
@@ -139,76 +131,58 @@ pub(crate) struct Store {
     pub objects: Objects,
     pub changes: Changes,
     pub watches: Watches,
-    /// The key of each slice's Service.
-    slice_owners: BTreeMap<String, String>,
 }
 
 impl Store {
-    pub(crate) fn new(objects: Objects) -> Self {
-        let owners = objects
-            .slices
-            .iter()
-            .flat_map(|(owner, all)| all.keys().map(|it| (it.clone(), owner.clone())));
-        Self { slice_owners: owners.collect(), objects, ..Self::default() }
-    }
-
     pub(crate) fn apply(&mut self, update: ApiUpdate) {
-        let Self { objects, changes, watches, .. } = self;
-        let (flag, changed) = match update {
-            ApiUpdate::Slices(update) => return self.update_slices(update),
-            ApiUpdate::Services(update) => {
-                let is_relevant =
-                    |it: &Service| it.is_load_balancer() || it.assigned_condition().is_some();
-                let changed = watches.apply("services", update, &mut objects.services, is_relevant);
-                changes.services.extend(changed.iter().cloned());
-                (&mut changes.allocation, changed)
+        let Self { objects, changes, watches } = self;
+        match update {
+            ApiUpdate::Services(services) => self.update_services(services),
+            ApiUpdate::Node(update) => {
+                changes.other |= watches.apply("nodes", update, &mut objects.nodes);
             }
-            ApiUpdate::Node(it) => {
-                (&mut changes.other, watches.apply("nodes", it, &mut objects.nodes, |_| true))
+            ApiUpdate::Pods(update) => {
+                changes.other |= watches.apply("pods", update, &mut objects.pods);
             }
-            ApiUpdate::Pods(it) => {
-                (&mut changes.other, watches.apply("pods", it, &mut objects.pods, |_| true))
+            ApiUpdate::Namespaces(update) => {
+                changes.allocation |= watches.apply("namespaces", update, &mut objects.namespaces);
             }
-            ApiUpdate::Namespaces(it) => (
-                &mut changes.allocation,
-                watches.apply("namespaces", it, &mut objects.namespaces, |_| true),
-            ),
-            ApiUpdate::Pools(it) => (
-                &mut changes.settings,
-                watches.apply("addresspools", it, &mut objects.pools, |_| true),
-            ),
-            ApiUpdate::Routers(it) => (
-                &mut changes.settings,
-                watches.apply("bgprouters", it, &mut objects.routers, |_| true),
-            ),
-            ApiUpdate::EgressIps(it) => (
-                &mut changes.settings,
-                watches.apply("egressips", it, &mut objects.egress_ips, |_| true),
-            ),
-        };
-        *flag |= !changed.is_empty();
+            ApiUpdate::Pools(update) => {
+                changes.settings |= watches.apply("addresspools", update, &mut objects.pools);
+            }
+            ApiUpdate::Routers(update) => {
+                changes.settings |= watches.apply("bgprouters", update, &mut objects.routers);
+            }
+            ApiUpdate::EgressIps(update) => {
+                changes.settings |= watches.apply("egressips", update, &mut objects.egress_ips);
+            }
+        }
     }
 
-    fn update_slices(&mut self, update: Update<EndpointSlice>) {
-        let list = self.watches.progress("endpointslices", &update);
-        let Objects { slices, services, .. } = &mut self.objects;
-        for (key, slice) in list.changes(update, self.slice_owners.keys(), |it| it.metadata.key()) {
-            let mut owners = Vec::from_iter(self.slice_owners.remove(&key));
-            if let Some((owner, mut all)) = owners.first().and_then(|it| slices.remove_entry(it)) {
-                all.remove(&key);
-                slices.extend((!all.is_empty()).then_some((owner, all)));
+    fn update_services(&mut self, ServiceChanges { is_complete, views, failures }: ServiceChanges) {
+        for (resource, failure) in failures {
+            self.watches.record_outcome(resource, failure.as_ref());
+        }
+        let mut views = BTreeMap::from_iter(views);
+        if is_complete && !self.watches.has_listed("services") {
+            self.watches.lists.entry("services").or_default().has_completed = true;
+            // The Services from the cache file may have been deleted since.
+            for key in self.objects.services.keys() {
+                views.entry(key.clone()).or_default();
             }
-            // The API server does not check the addresses of this type, and no proxy uses them.
-            if let Some(mut slice) = slice.filter(|slice| slice.address_type != "FQDN") {
-                let metadata = std::mem::take(&mut slice.metadata);
-                if let Some(service) = metadata.labels.get("kubernetes.io/service-name") {
-                    let owner = format!("{}/{service}", metadata.namespace);
-                    self.slice_owners.insert(key.clone(), owner.clone());
-                    slices.entry(owner.clone()).or_default().insert(key, Box::new(slice));
-                    owners.push(owner);
-                }
+        }
+        let Objects { services, slices, .. } = &mut self.objects;
+        for (key, view) in views {
+            self.changes.allocation |=
+                services.get(&key) != view.as_ref().map(|view| &*view.service);
+            if let Some(view) = view {
+                services.insert(key.clone(), Service::clone(&view.service));
+                slices.insert(key.clone(), view.slices);
+            } else {
+                services.remove(&key);
+                slices.remove(&key);
             }
-            self.changes.services.extend(owners.into_iter().filter(|it| services.contains_key(it)));
+            self.changes.services.insert(key);
         }
     }
 }

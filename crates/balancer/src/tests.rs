@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde_json::{Value, from_value, json};
 use weft_config::{Config, Flags, MapEnv};
 use weft_kube::protected::Protected;
+use weft_kube::services::{ServiceChanges, ServiceIndex};
 use weft_kube::watch::Update;
 
 use crate::allocate::allocate;
@@ -211,7 +212,10 @@ fn the_administrator_can_put_a_service_in_front_of_the_api_server() {
 
 #[test]
 fn endpoints_cannot_lead_to_the_loopback_address() {
-    let mut store = Store::default();
+    let mut index = ServiceIndex::default();
+    index.update_services(Update::Put(
+        from_value(json!({"metadata": {"namespace": "apps", "name": "x"}})).unwrap(),
+    ));
     for (name, address_type, address) in [
         ("a", "FQDN", "169.254.169.254"),
         ("b", "IPv4", "127.0.0.1"),
@@ -222,11 +226,13 @@ fn endpoints_cannot_lead_to_the_loopback_address() {
             "metadata": {"namespace": "apps", "name": name, "labels": {"kubernetes.io/service-name": "x"}},
             "addressType": address_type, "endpoints": [{"addresses": [address]}],
         });
-        store.apply(ApiUpdate::Slices(Update::Put(from_value(slice).unwrap())));
+        index.update_slices(Update::Put(from_value(slice).unwrap()));
     }
-    let endpoints =
-        store.objects.slices_of("apps/x").flat_map(|slice| slice.endpoints.iter().flatten());
-    let addresses = Vec::from_iter(endpoints.filter_map(crate::objects::Endpoint::address));
+    let mut store = Store::default();
+    let views = vec![("apps/x".to_owned(), index.view("apps/x"))];
+    store.apply(ApiUpdate::Services(ServiceChanges { views, ..ServiceChanges::default() }));
+    let endpoints = store.objects.slices_of("apps/x").flat_map(|slice| &slice.endpoints);
+    let addresses = Vec::from_iter(endpoints.map(|endpoint| endpoint.ip));
     assert_eq!(addresses, [IpAddr::from([10, 32, 0, 1])]);
 }
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use weft_kube::service_backends::{Backend, Frontend, ServiceQuery};
+use weft_kube::services::backends::{Backend, Frontend, ServiceQuery};
 use weft_mesh::net::{Member, PeerNet};
 
 use crate::Diagnostics;

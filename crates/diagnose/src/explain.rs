@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use weft_cluster::leases::BackendError;
 use weft_host::text::{join_first, pluralize};
-use weft_kube::service_backends::Frontend;
+use weft_kube::services::backends::Frontend;
 use weft_policy::explain::{Endpoint, ExplainQuery, Explanation, PortSpec, Reason};
 
 use crate::Diagnostics;

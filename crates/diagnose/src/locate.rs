@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weft_host::text::matches_name_prefix;
-use weft_kube::service_search::{FoundServices, ServiceSearch};
+use weft_kube::services::search::{FoundServices, ServiceSearch};
 use weft_kube::workload_pods::{WorkloadPod, WorkloadQuery};
 use weft_proto::api::LeaseInfo;
 

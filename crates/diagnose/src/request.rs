@@ -31,8 +31,8 @@ pub enum Request {
     LocateWorkload(weft_kube::workload_pods::WorkloadQuery),
     /// The response is a list of [`weft_kube::workload_pods::WorkloadPod`].
     FindWorkloadPods(weft_kube::workload_pods::WorkloadQuery),
-    /// The response is a [`weft_kube::service_search::FoundServices`].
-    SearchServices(weft_kube::service_search::ServiceSearch),
+    /// The response is a [`weft_kube::services::search::FoundServices`].
+    SearchServices(weft_kube::services::search::ServiceSearch),
     /// The response is a [`destination::Destination`].
     Resolve(destination::Query),
     /// The response is the address and port of the pod that has this host port, if any.

@@ -115,11 +115,11 @@ impl Kube {
                     });
                 }
             }
-            if page.metadata.more.is_empty() {
+            if page.continue_token.is_empty() {
                 ready.append(&mut unready);
                 return Ok(ready);
             }
-            params = params.continue_token(&page.metadata.more);
+            params = params.continue_token(&page.continue_token);
         }
         Err(format!(
             "cannot search more than {} pods: name a namespace or a pod",

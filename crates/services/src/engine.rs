@@ -12,6 +12,7 @@ use weft_host::lock;
 use weft_host::machine::now_ms;
 use weft_kube::protected::Protected;
 use weft_kube::proxy::NodePortSettings;
+use weft_kube::services::ServiceChanges;
 use weft_kube::watch::Update;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::socket::NetlinkError;
@@ -23,7 +24,7 @@ use crate::connections::Connections;
 use crate::model::{CompiledService, Frontend};
 use crate::nft::sets::Delta;
 use crate::nft::writer::{TableWriter, has_rules};
-use crate::objects::{EndpointSlice, Node, Service, ServiceCidr};
+use crate::objects::{Node, ServiceCidr};
 use crate::report::Report;
 use crate::settings::node_settings;
 use crate::stale::{Cleaner, CleanupRequest};
@@ -36,8 +37,7 @@ const REBUILD_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A message to the engine.
 pub(crate) enum Input {
-    Services(Update<Service>),
-    Slices(Update<EndpointSlice>),
+    Services(ServiceChanges),
     Node(Update<Node>),
     ServiceCidrs(Update<ServiceCidr>),
     /// Where the running kube-proxy opens NodePorts.
@@ -197,16 +197,14 @@ impl Engine {
     fn handle(&mut self, input: Input) {
         let report = || lock(&self.published.report);
         match input {
-            Input::Services(update) => {
-                report().record_watch("services", &update);
-                self.store.update_services(update);
-            }
-            Input::Slices(update) => {
-                report().record_watch("endpointslices", &update);
-                self.store.update_slices(update);
+            Input::Services(changes) => {
+                for (resource, failure) in &changes.failures {
+                    report().record_watch(resource, failure.as_ref());
+                }
+                self.store.update_services(changes);
             }
             Input::Node(update) => {
-                report().record_watch("nodes", &update);
+                report().record_watch("nodes", update.failure());
                 self.store.update_node(update);
                 report().is_node_draining = self.store.is_node_draining;
             }

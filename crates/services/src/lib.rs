@@ -1,8 +1,8 @@
 //! The service proxy: implements Kubernetes Services with nftables, in place of kube-proxy.
 //!
 //! ```text
-//! watches ─► objects ─► store ─► compile ─► quota ─► table ─► nft ─► kernel
-//!                       └─────────── pure ─────────────┘ └─► cache, health, listing, stale
+//! watches ─► store ─► compile ─► quota ─► table ─► nft ─► kernel
+//!            └─────────── pure ─────────────┘ └─► cache, health, listing, stale
 //! ```
 //!
 //! `engine` is the thread that runs this pipeline, and [`ServiceProxy`] is the agent's handle to

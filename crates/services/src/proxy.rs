@@ -19,6 +19,7 @@ use weft_kube::Kube;
 use weft_kube::events::Emitter;
 use weft_kube::problem_events::publish_problems;
 use weft_kube::protected::Protected;
+use weft_kube::services::ServiceCatalog;
 use weft_netlink::bypass::Bypass;
 use weft_nftables::table::Table;
 use weft_proto::api::Condition;
@@ -67,6 +68,7 @@ impl ServiceProxy {
     /// Starts the proxy if it [must serve](must_serve) Services.
     pub fn start(
         inputs: ServiceProxyInputs,
+        catalog: &ServiceCatalog,
         tasks: &mut PendingTasks,
     ) -> Result<Option<Arc<Self>>> {
         let ServiceProxyInputs { config, kubernetes, consensus, underlay, fast_path, protected } =
@@ -96,13 +98,14 @@ impl ServiceProxy {
         let monitor = KubeProxyMonitor::open(config.clone(), state.clone(), inputs.clone())?;
         let (members, this) = (consensus.clone(), proxy.clone());
         let api = kube.watch_client().with_agent_count(move || members.ledger().members().count());
+        let services = catalog.subscribe(|_| true);
         tasks.add(async move {
             // All nodes find the same problems, so only the leader publishes them.
             let problems = || consensus.is_leader().then(|| this.problems_by_service());
             // Any other branch than the handover is a failure, which makes the agent restart.
             tokio::select! {
                 () = monitor.run_until_handover() => {}
-                () = watches::run(api, &config.node_name, inputs) => return,
+                () = watches::run(api, services, &config.node_name, inputs) => return,
                 () = health::serve_node_ports(state) => return,
                 () = this.cache.clone().run() => return,
                 () = publish_problems(&events, problems, service_reference) => return,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use weft_host::machine::now_ms;
 use weft_host::text::{join_first, sanitize};
 use weft_kube::protected::SYSTEM_NAMESPACE;
-use weft_kube::watch::{Failure, Update};
+use weft_kube::watch::Failure;
 use weft_netlink::socket::NetlinkError;
 use weft_nftables::repairs;
 use weft_proto::api::services::ServiceProxyStatus;
@@ -49,9 +49,9 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn record_watch<T>(&mut self, resource: &'static str, update: &Update<T>) {
+    pub(crate) fn record_watch(&mut self, resource: &'static str, failure: Option<&Failure>) {
         let since = self.watch_failures.remove(resource).map(|(since, _)| since);
-        if let Update::Failed(failure) = update {
+        if let Some(failure) = failure {
             self.watch_failures
                 .insert(resource, (since.unwrap_or_else(Instant::now), failure.clone()));
         }

@@ -11,12 +11,13 @@ use rand::{Rng, SeedableRng};
 use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
 use weft_config::NodePortAddresses;
+use weft_kube::services::{ServiceChanges, ServiceIndex};
 use weft_kube::watch::Update;
 use weft_netlink::conntrack::Entry;
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_testkit::{Ns, TempDir};
 
-use crate::compile::LocalNode;
+use crate::compile::{LocalNode, compile};
 use crate::model::CompiledService;
 use crate::nft::sets::{Delta, Key, MAX_POOL_SIZE, POOL_SIZE_MASK, PoolId, Value};
 use crate::nft::writer::TableWriter;
@@ -61,11 +62,21 @@ fn plain_slice(numbers: impl Iterator<Item = usize>) -> [Json; 1] {
     [slice("a", &Vec::from_iter(numbers.map(|number| endpoint(number, &json!({})))))]
 }
 
+/// Passes a Service and its slices to the store, as the catalog would.
+fn put_service(store: &mut Store, service: &Json, slices: &[Json]) {
+    let mut index = ServiceIndex::default();
+    let keys = index.update_services(put(service));
+    for slice in slices {
+        index.update_slices(put(slice));
+    }
+    let views = keys.into_iter().map(|key| (key.clone(), index.view(&key))).collect();
+    store.update_services(ServiceChanges { is_complete: true, views, ..ServiceChanges::default() });
+}
+
 fn store(service: &Json, slices: &[Json]) -> Store {
     let addresses = vec![IpAddr::from([172, 16, 0, 1])];
     let mut store = Store::new(LocalNode { name: "n1".into(), zone: "z1".into(), addresses });
-    store.update_services(put(service));
-    slices.iter().for_each(|slice| store.update_slices(put(slice)));
+    put_service(&mut store, service, slices);
     store
 }
 
@@ -79,6 +90,13 @@ fn selected(endpoints: &[Json]) -> [String; 2] {
     let port = compiled(&json!({}), &[slice("a", &numbered)]).ports.remove(0);
     [port.cluster, port.local]
         .map(|all| all.iter().map(|it| it.ip().to_string().replace("10.32.0.", "")).collect())
+}
+
+#[test]
+fn an_address_that_two_nodes_claim_counts_as_local() {
+    let on = |node: &str| slice(node, &[endpoint(0, &json!({"nodeName": node}))]);
+    let port = compiled(&json!({}), &[on("n0"), on("n1"), on("n2")]).ports.remove(0);
+    assert_eq!((port.cluster.len(), port.local.len()), (1, 1));
 }
 
 #[test]
@@ -188,13 +206,19 @@ fn source_ranges_without_a_load_balancer_ip_are_not_stored() {
 
 #[test]
 fn a_new_list_deletes_missing_objects_only_at_its_end() {
-    let mut store = store(&service(&json!({})), &plain_slice(0..2));
-    let count = |store: &Store| store.compile("shop/web").unwrap().ports[0].cluster.len();
-    store.changed.clear();
-    store.update_slices(Update::Begin(String::new()));
-    assert_eq!(count(&store), 2);
-    store.update_slices(Update::End(String::new()));
-    assert_eq!((count(&store), store.changed.len(), store.is_complete()), (0, 1, false));
+    let mut index = ServiceIndex::default();
+    index.update_services(put(&service(&json!({}))));
+    index.update_slices(put(&plain_slice(0..2)[0]));
+    let count = |index: &ServiceIndex| {
+        compile(&index.view("shop/web").unwrap(), &LocalNode::default()).unwrap().ports[0]
+            .cluster
+            .len()
+    };
+    assert!(index.update_slices(Update::Begin(String::new())).is_empty());
+    assert_eq!(count(&index), 2);
+    assert_eq!(index.update_slices(Update::End(String::new())), ["shop/web"]);
+    assert_eq!(count(&index), 0);
+    assert!(!store(&service(&json!({})), &[]).is_complete(), "the Node has not been listed");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_host::text::format_utc;
-use weft_kube::service_nat::ServiceNat;
+use weft_kube::services::nat::ServiceNat;
 use weft_policy::explain::{AssumedNames, Preview};
 use weft_policy::state::Direction;
 use weft_policy::verdict::Flow;

@@ -1,4 +1,5 @@
-//! The nftables tables of a node with every feature on: their hooks, and their repair.
+//! The nftables tables of a node with every feature on: their hooks, their repair, and the watches
+//! behind them.
 
 use std::net::UdpSocket;
 
@@ -183,6 +184,16 @@ fn every_base_chain_is_in_the_registry() -> Result {
                 && chain["type"] == stage.hook().kind
         };
         ensure!(Stage::ALL.iter().any(is_at), "{chain}");
+    }
+    Ok(())
+}
+
+#[test]
+fn services_and_their_slices_are_watched_once() -> Result {
+    let lab = start()?;
+    let watches = lab.api.open_watches();
+    for resource in ["services", "endpointslices.discovery.k8s.io"] {
+        assert_eq!(watches.get(resource), Some(&1), "{watches:?}");
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use kube::core::params::ListParams;
 use kube::core::{ObjectList, Request};
 use weft_kube::watch::ObservedClient;
 
-use crate::objects::Object;
+use weft_kube::objects::Object;
 
 pub(crate) const EGRESS_IPS_PATH: &str = "/apis/weft.io/v1alpha1/egressips";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

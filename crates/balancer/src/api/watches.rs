@@ -2,16 +2,18 @@
 
 use tokio::sync::Notify;
 use tokio::sync::mpsc::Sender;
+use weft_kube::services::Subscription;
 use weft_kube::watch::{Collection, Failure, ObservedClient, Update, list_and_watch};
 
 use super::egress_ips::{EGRESS_IPS_PATH, wait_for_crd};
-use crate::objects::Object;
 use crate::resources::Resource;
 use crate::store::ApiUpdate;
+use weft_kube::objects::Object;
 
 /// Sends all updates to `engine`.
 pub(crate) async fn run<Input: From<ApiUpdate> + Send>(
     api: ObservedClient,
+    services: Subscription,
     node: &str,
     engine: Sender<Input>,
 ) {
@@ -34,12 +36,7 @@ pub(crate) async fn run<Input: From<ApiUpdate> + Send>(
         )
     };
     tokio::join!(
-        list_and_watch(api.clone(), Collection::paged("/api/v1/services"), engine.clone(), |it| {
-            ApiUpdate::Services(it).into()
-        }),
-        list_and_watch(api.clone(), Collection::endpoint_slices(), engine.clone(), |it| {
-            ApiUpdate::Slices(it).into()
-        }),
+        services.forward(engine.clone(), |changes| ApiUpdate::Services(changes).into()),
         list_and_watch(api.clone(), own_node, engine.clone(), |it| ApiUpdate::Node(it).into()),
         metadata(own_pods, ApiUpdate::Pods),
         metadata(Collection::paged("/api/v1/namespaces"), ApiUpdate::Namespaces),

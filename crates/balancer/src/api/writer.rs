@@ -15,9 +15,10 @@ use weft_kube::events::Emitter;
 use weft_kube::{ApiPermission, Kube, KubeError};
 
 use crate::allocate::Assignment;
-use crate::objects::{ASSIGNED_CONDITION, Service};
+use crate::objects::{ASSIGNED_CONDITION, assigned_condition};
 use crate::problem::Subject;
 use crate::resources::API_VERSION;
+use weft_kube::services::Service;
 
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_PENDING_EVENTS: usize = 4;
@@ -46,8 +47,8 @@ pub(crate) fn service_update(
     }
     let assignment = assignment.filter(|it| !it.is_foreign)?;
     let has_condition =
-        service.assigned_condition().is_some_and(|it| it.message == describe(assignment));
-    (!has_condition || service.addresses() != assignment.addresses)
+        assigned_condition(service).is_some_and(|it| it.message == describe(assignment));
+    (!has_condition || service.ingress_ips() != assignment.addresses)
         .then(|| NewStatus::Assigned(assignment.clone()))
 }
 

@@ -12,10 +12,11 @@ use weft_proto::api::Reason;
 use super::Context;
 use super::addresses::VirtualIps;
 use crate::cluster::ClusterView;
-use crate::objects::{Metadata, oldest_first};
+use crate::objects::oldest_first;
 use crate::problem::{Problem, Subject};
 use crate::resources::{Egress, Resource, Selector};
 use crate::settings::PORT_BLOCKS;
+use weft_kube::objects::Metadata;
 
 /// The class of the pods that no EgressIP selects.
 pub(crate) const DEFAULT_CLASS: u32 = 0;

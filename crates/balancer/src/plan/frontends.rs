@@ -11,9 +11,9 @@ use weft_proto::Family;
 
 use super::Context;
 use crate::cluster::Liveness;
-use crate::objects::{Endpoint, Port, Service};
 use crate::problem::Subject;
 use crate::resources::{Forwarding, Pool};
+use weft_kube::services::{Candidates, Endpoint, Service};
 
 /// Maximum number of ports and source ranges of a Service with direct forwarding.
 const MAX_PORTS: usize = 128;
@@ -106,7 +106,7 @@ pub(crate) fn plan_service(
         let (_, pool) = context.settings.pool_of(address)?;
         Some(Planner { context, key, service, address, pool }.plan())
     };
-    service.addresses().into_iter().filter_map(plan).collect()
+    service.ingress_ips().into_iter().filter_map(plan).collect()
 }
 
 struct Planner<'a> {
@@ -116,8 +116,6 @@ struct Planner<'a> {
     address: IpAddr,
     pool: &'a Pool,
 }
-
-type Endpoints<'a> = BTreeMap<SocketAddr, &'a Endpoint>;
 
 impl Planner<'_> {
     fn plan(&self) -> ServiceAddress {
@@ -133,23 +131,21 @@ impl Planner<'_> {
         };
         // With more ports, the service proxy forwards, and the first ones show whether it has endpoints.
         for port in self.service.spec.ports.iter().take(MAX_PORTS) {
-            let endpoints = self.endpoints(port);
-            for endpoint in
-                endpoints.values().filter(|it| !is_local || it.node() == self.context.cluster.me)
-            {
-                plan.has_endpoints |= endpoint.is_serving();
-                plan.prefers_other_node &= !endpoint.is_ready();
-            }
+            let slices = self.context.objects.slices_of(self.key);
+            let endpoints = Candidates::collect(slices, port, Family::of(self.address), None);
+            let eligible = endpoints.filter(|endpoint| !is_local || self.is_on_this_node(endpoint));
+            plan.has_endpoints |= !eligible.usable().is_empty();
+            plan.prefers_other_node &= eligible.iter().all(|(_, endpoint)| !endpoint.is_ready);
             let Some(number) = port.number().filter(|_| unsupported.is_none()) else { continue };
-            let nodes = endpoints.values().map(|it| it.node());
-            plan.detached_nodes.extend(nodes.filter(|it| !self.can_reply(it)).map(NodeKey::of));
-            let detached = endpoints
-                .values()
-                .find(|it| !is_local && it.is_serving() && !self.can_reply(it.node()));
-            plan.proxy_reason = plan.proxy_reason.or(detached.map(|it| match it.node() {
-                "" => "an endpoint is outside the cluster".to_owned(),
-                node => format!("node {node} is not on the address's LAN"),
-            }));
+            let unable = endpoints.filter(|endpoint| !self.can_reply(&endpoint.node));
+            plan.detached_nodes
+                .extend(unable.iter().map(|(_, endpoint)| NodeKey::of(&endpoint.node)));
+            let detached = unable.iter().find(|(_, endpoint)| !is_local && endpoint.is_serving);
+            plan.proxy_reason =
+                plan.proxy_reason.or(detached.map(|(_, endpoint)| match &*endpoint.node {
+                    "" => "an endpoint is outside the cluster".to_owned(),
+                    node => format!("node {node} is not on the address's LAN"),
+                }));
             let protocol = if port.protocol() == "UDP" { IPPROTO_UDP } else { IPPROTO_TCP };
             let mut backends = self.backends(&endpoints, protocol);
             if detached.is_some() {
@@ -183,10 +179,7 @@ impl Planner<'_> {
                     .any(|it| it.name == "kube-ipvs0" && !it.addresses.is_empty()),
                 "IPVS",
             ),
-            (
-                metadata.labels.contains_key("service.kubernetes.io/service-proxy-name"),
-                "service-proxy-name",
-            ),
+            (self.service.has_other_proxy(), "service-proxy-name"),
             (spec.session_affinity == "ClientIP", "session affinity"),
             (spec.ports.iter().any(|it| it.protocol() == "SCTP"), "SCTP"),
             (spec.ports.len() > MAX_PORTS, "too many ports"),
@@ -195,27 +188,8 @@ impl Planner<'_> {
         settings.into_iter().find_map(|(applies, name)| applies.then_some(name))
     }
 
-    fn endpoints(&self, port: &Port) -> Endpoints<'_> {
-        let mut all = Endpoints::new();
-        for slice in self.context.objects.slices_of(self.key) {
-            let target = slice
-                .ports
-                .iter()
-                .flatten()
-                .find(|it| (it.name(), it.protocol()) == (port.name(), port.protocol()));
-            let Some(number) = target.and_then(Port::number) else { continue };
-            for endpoint in slice.endpoints.iter().flatten() {
-                let Some(ip) = endpoint.address().filter(|it| self.is_same_family(*it)) else {
-                    continue;
-                };
-                // An address appears twice while it moves between slices, or when a new pod reuses it.
-                let kept = all.entry((ip, number).into()).or_insert(endpoint);
-                if endpoint.is_ready() {
-                    *kept = endpoint;
-                }
-            }
-        }
-        all
+    fn is_on_this_node(&self, endpoint: &Endpoint) -> bool {
+        *endpoint.node == *self.context.cluster.me
     }
 
     fn is_same_family(&self, address: IpAddr) -> bool {
@@ -237,57 +211,35 @@ impl Planner<'_> {
 
     /// Returns true if the endpoint's node is down. An agent that is down does not prove that.
     fn has_failed(&self, endpoint: &Endpoint) -> bool {
-        let is_agent_down = self
-            .context
-            .cluster
-            .members
-            .get(endpoint.node())
-            .is_some_and(|it| it.liveness == Liveness::Down);
-        self.context.lan.report.failed.contains(&NodeKey::of(endpoint.node()))
-            || self.context.cluster.failed.contains(endpoint.node())
-            || is_agent_down && !endpoint.is_serving()
+        let Context { cluster, lan, .. } = self.context;
+        let member = cluster.members.get(&*endpoint.node);
+        let is_agent_down = member.is_some_and(|member| member.liveness == Liveness::Down);
+        lan.report.failed.contains(&NodeKey::of(&endpoint.node))
+            || cluster.failed.contains(&*endpoint.node)
+            || is_agent_down && !endpoint.is_serving
     }
 
-    fn backends(&self, endpoints: &Endpoints<'_>, protocol: u8) -> Backends {
-        let mut backends = Backends { source_ranges: self.source_ranges(), ..Backends::default() };
-        let mut usable = endpoints.clone();
+    /// Ignores topology hints, because all nodes must choose the same node for a connection.
+    fn backends(&self, endpoints: &Candidates<'_>, protocol: u8) -> Backends {
+        let source_ranges = self.service.source_ranges(Family::of(self.address), &mut Vec::new());
+        let mut backends = Backends { source_ranges, ..Backends::default() };
+        let endpoints = endpoints.filter(|endpoint| protocol != IPPROTO_UDP || endpoint.is_serving);
         if protocol == IPPROTO_UDP {
-            usable.retain(|_, it| it.is_serving());
-            backends.serving.extend(usable.keys());
+            backends.serving.extend(endpoints.addresses());
         }
-        usable.retain(|_, it| self.can_reply(it.node()));
-        prefer(&mut usable, |it| !self.has_failed(it));
-        backends.ring.extend(usable.values().map(|it| NodeKey::of(it.node())));
-        let is_serving = prefer(&mut usable, Endpoint::is_serving);
-        prefer(&mut usable, Endpoint::is_ready);
-        for (address, endpoint) in usable {
-            *backends.weights.entry(NodeKey::of(endpoint.node())).or_default() += 1;
-            backends.local.extend(
-                (is_serving && endpoint.node() == self.context.cluster.me).then_some(address),
-            );
+        let reachable = endpoints.filter(|endpoint| self.can_reply(&endpoint.node));
+        let working = reachable.filter(|endpoint| !self.has_failed(endpoint));
+        let in_ring = if working.is_empty() { reachable } else { working };
+        backends.ring.extend(in_ring.iter().map(|(_, endpoint)| NodeKey::of(&endpoint.node)));
+        let usable = in_ring.usable();
+        // Without a usable endpoint, the buckets only start the search for an open connection.
+        let weighted = if usable.is_empty() { &in_ring } else { &usable };
+        for (_, endpoint) in weighted.iter() {
+            *backends.weights.entry(NodeKey::of(&endpoint.node)).or_default() += 1;
         }
+        backends.local = usable.filter(|endpoint| self.is_on_this_node(endpoint)).addresses();
         backends.stays_local =
-            !is_serving || self.service.has_local_policy() && !backends.local.is_empty();
+            usable.is_empty() || self.service.has_local_policy() && !backends.local.is_empty();
         backends
     }
-
-    /// Follows kube-proxy: a family without ranges is open. An invalid range allows no client.
-    fn source_ranges(&self) -> Option<Vec<IpNet>> {
-        let parsed = self
-            .service
-            .spec
-            .load_balancer_source_ranges
-            .iter()
-            .map(|it| it.trim().parse::<IpNet>().ok());
-        let ranges: Vec<_> =
-            parsed.filter(|it| it.is_none_or(|it| self.is_same_family(it.addr()))).collect();
-        (!ranges.is_empty()).then(|| ranges.into_iter().flatten().collect())
-    }
-}
-
-/// Keeps only the preferred endpoints, if there are any. Returns whether there are.
-fn prefer(endpoints: &mut Endpoints<'_>, is_preferred: impl Fn(&Endpoint) -> bool) -> bool {
-    let has_preferred = endpoints.values().any(|it| is_preferred(it));
-    endpoints.retain(|_, it| !has_preferred || is_preferred(it));
-    has_preferred
 }

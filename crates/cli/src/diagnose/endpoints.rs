@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use weft_commands::names::ObjectName;
 use weft_diagnose::{LocateResult, Request};
 use weft_host::text::join_first;
-use weft_kube::service_search::{FoundService, FoundServices, ServiceSearch};
+use weft_kube::services::search::{FoundService, FoundServices, ServiceSearch};
 use weft_kube::workload_pods::{WorkloadPod, WorkloadQuery};
 use weft_proto::api::Status;
 

@@ -13,7 +13,7 @@ use weft_diagnose::destination::{Destination, Query};
 use weft_diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 use weft_diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
 use weft_host::text::{pluralize, sanitize};
-use weft_kube::service_backends::Frontend;
+use weft_kube::services::backends::Frontend;
 
 use super::endpoints::look_up;
 use super::resolver::{Role, resolve};

@@ -13,7 +13,7 @@ use weft_diagnose::destination::{Destination, Query};
 use weft_diagnose::test::evaluate::{Check, CheckResult, Test};
 use weft_diagnose::trace::{Flow, Hop, Step};
 use weft_host::text::{join_first, sanitize};
-use weft_kube::service_backends::Frontend;
+use weft_kube::services::backends::Frontend;
 
 use super::resolver::{self, Role};
 use super::test::run_test_steps;

@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, bail};
 use weft_commands::FlowsArgs;
 use weft_commands::names::{Name, ObjectName, SERVICE};
 use weft_diagnose::flows::matches_flow;
-use weft_kube::service_search::{FoundService, ServiceSearch};
+use weft_kube::services::search::{FoundService, ServiceSearch};
 use weft_proto::api::flows::Flow;
 
 use crate::client::Client;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use weft_kube::service_names::ServiceNames;
+use weft_kube::services::names::ServiceNames;
 use weft_mesh::net::{Liveness, Member, MeshView, PeerNet};
 use weft_overlay::query::other_nodes;
 use weft_proto::api::flows::{Flow, FlowEndpoint, Flows};

@@ -8,7 +8,7 @@ use weft_api::messages::{Document, WorkloadQuery};
 use weft_cluster::leases::BackendError;
 use weft_host::machine;
 use weft_host::panics::catch_panic;
-use weft_kube::service_nat::ServiceNat;
+use weft_kube::services::nat::ServiceNat;
 use weft_mesh::net::PeerNet;
 use weft_overlay::query::other_nodes;
 use weft_policy::explain::Preview;

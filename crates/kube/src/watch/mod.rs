@@ -118,6 +118,13 @@ pub enum Update<T> {
     Failed(Failure),
 }
 
+impl<T> Update<T> {
+    /// Returns the failure, if the update is one.
+    pub fn failure(&self) -> Option<&Failure> {
+        if let Self::Failed(failure) = self { Some(failure) } else { None }
+    }
+}
+
 /// Lists and watches `collection`, and sends the updates to `sender` until its receiver is dropped.
 pub async fn list_and_watch<T: Watched, M: Send>(
     api: ObservedClient,

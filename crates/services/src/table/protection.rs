@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use weft_kube::protected::{Protected, SYSTEM_NAMESPACE};
-use weft_kube::service_nat::DNS_PORT;
+use weft_kube::services::nat::DNS_PORT;
 use weft_proto::Family;
 use weft_proto::api::services::FrontendKind;
 

@@ -167,10 +167,9 @@ fn put_large_service(store: &mut Store, namespace: &str, number: u8, ports: u16)
         "labels": {"kubernetes.io/service-name": name},
     });
     let spec = json!({"clusterIP": format!("10.96.0.{number}"), "ports": ports});
-    store.update_services(put(&json!({"metadata": metadata, "spec": spec})));
-    let endpoints = [endpoint(1, &json!({}))];
-    store
-        .update_slices(put(&json!({"metadata": metadata, "ports": ports, "endpoints": endpoints})));
+    let slice =
+        json!({"metadata": metadata, "ports": ports, "endpoints": [endpoint(1, &json!({}))]});
+    put_service(store, &json!({"metadata": metadata, "spec": spec}), &[slice]);
 }
 
 /// Compiles the changed Services, and returns those that got their ports.

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_host::text::join_first;
-use weft_kube::service_nat::DNS_PORT;
+use weft_kube::services::nat::DNS_PORT;
 use weft_policy::explain::Preview;
 use weft_policy::state::{Direction, Protocol};
 use weft_proto::Family;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use weft_kube::service_nat::DNS_PORT;
+use weft_kube::services::nat::DNS_PORT;
 use weft_policy::state::Protocol;
 
 use crate::cluster::ClusterHistory;

@@ -1,6 +1,6 @@
 //! Suggestions for ports and clients that differ from what the application has dialed.
 
-use weft_kube::service_nat::ServiceNat;
+use weft_kube::services::nat::ServiceNat;
 
 use super::*;
 

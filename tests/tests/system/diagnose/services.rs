@@ -45,7 +45,8 @@ fn set_endpoints(lab: &PolicyLab, pods: &[&str]) -> Result {
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": { "namespace": "shop", "name": "sql-1",
             "labels": { "kubernetes.io/service-name": "sql" } },
-        "ports": [{ "name": "sql", "port": 5432 }, { "name": "stats", "port": 8125 }],
+        "ports": [{ "name": "sql", "port": 5432 },
+            { "name": "stats", "port": 8125, "protocol": "UDP" }],
         "endpoints": pods.iter().map(endpoint).collect::<Vec<_>>(),
     }))?;
     Ok(())

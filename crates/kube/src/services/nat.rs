@@ -5,9 +5,8 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::service_backends::{ip, items};
-use super::service_names::Service;
-use super::{Kube, KubeError};
+use super::service::Service;
+use crate::{Kube, KubeError};
 
 /// The port to which pods send DNS queries.
 pub const DNS_PORT: u16 = 53;
@@ -22,18 +21,17 @@ pub struct ServiceNat {
 }
 
 impl ServiceNat {
-    fn add(&mut self, Service { metadata, spec, status }: &Service) {
-        if metadata.namespace == "kube-system"
-            && (metadata.name == "kube-dns" || spec["selector"]["k8s-app"] == "kube-dns")
-        {
-            let ports = items(&spec["ports"]).filter(|port| port["port"] == DNS_PORT);
-            let targets = ports.map(|port| port.get("targetPort").unwrap_or(&port["port"]));
-            self.dns_target_ports.extend(targets.cloned());
+    fn add(&mut self, service: &Service) {
+        let Service { metadata, spec, .. } = service;
+        let selects_dns = spec.selector.get("k8s-app").is_some_and(|app| app == "kube-dns");
+        if metadata.namespace == "kube-system" && (metadata.name == "kube-dns" || selects_dns) {
+            for port in spec.ports.iter().filter(|port| port.number() == Some(DNS_PORT)) {
+                let target = port.target_port.as_deref().cloned();
+                self.dns_target_ports.push(target.unwrap_or_else(|| DNS_PORT.into()));
+            }
         }
-        if spec["externalTrafficPolicy"] != "Local" {
-            let balancers = items(&status["loadBalancer"]["ingress"]).map(|ingress| &ingress["ip"]);
-            let all = items(&spec["externalIPs"]).chain(balancers);
-            self.snat_addresses.extend(all.filter_map(ip));
+        if !service.has_local_policy() {
+            self.snat_addresses.extend(service.external_addresses());
         }
     }
 }
@@ -44,8 +42,7 @@ impl Kube {
         let (mut nat, mut cluster_ips) = (ServiceNat::default(), BTreeSet::new());
         let visit = |service: Service| {
             nat.add(&service);
-            let all = items(&service.spec["clusterIPs"]).chain([&service.spec["clusterIP"]]);
-            cluster_ips.extend(all.filter_map(ip));
+            cluster_ips.extend(service.cluster_ips());
         };
         self.visit_services(visit).await?;
         // Anyone can list another Service's ClusterIP as an external IP.

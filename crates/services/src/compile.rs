@@ -1,22 +1,18 @@
 //! A pure function from one Service and its EndpointSlices to what this node must do for it.
 
-mod endpoints;
-mod values;
-
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
+use weft_kube::services::values::{parse_ip, parse_port};
+use weft_kube::services::{Candidates, Locality, Port, Service, ServiceSpec, ServiceView, Slice};
 use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::Family;
 use weft_proto::api::services::FrontendKind;
 
-use self::endpoints::Candidates;
-pub(crate) use self::endpoints::{LocalNode, Slice};
-use self::values::{parse_cidr, parse_ip, parse_port};
 use crate::model::{CompiledService, Frontend, PROTOCOLS, ServicePort, TrafficPolicy};
 use crate::nft::sets::MAX_POOL_SIZE;
-use crate::objects::{Port, Service, ServiceSpec};
 
 /// Maximum number of frontends, endpoints and source ranges of one Service, summed over its ports.
 const MAX_SERVICE_ELEMENTS: usize = 65_536;
@@ -27,20 +23,27 @@ const CANDIDATES_PER_ELEMENT: usize = 16;
 const DEFAULT_AFFINITY_TIMEOUT_S: i64 = 10_800;
 const MAX_AFFINITY_TIMEOUT_S: i64 = 86_400;
 
+/// The properties of this node that affect how Services are compiled.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LocalNode {
+    pub name: String,
+    pub zone: String,
+    /// The Node's primary address in each family.
+    pub addresses: Vec<IpAddr>,
+}
+
 /// Compiles a Service. Returns `None` if it has no cluster IP or belongs to another proxy.
-pub(crate) fn compile(
-    service: &Service,
-    slices: &[&Slice],
-    node: &LocalNode,
-) -> Option<CompiledService> {
+pub(crate) fn compile(view: &ServiceView, node: &LocalNode) -> Option<CompiledService> {
+    let (service, slices) =
+        (&*view.service, &Vec::from_iter(view.slices.values().map(Arc::as_ref)));
     let Service { metadata, spec, .. } = service;
     let is_headless = matches!(spec.cluster_ip.as_str(), "" | "None");
-    if is_headless || spec.r#type == "ExternalName" || metadata.labels.proxy_name.is_some() {
+    if is_headless || spec.r#type == "ExternalName" || service.has_other_proxy() {
         return None;
     }
     let policy = |text| if text == "Local" { TrafficPolicy::Local } else { TrafficPolicy::Cluster };
     let mut compiled = CompiledService {
-        name: metadata.qualified_name(),
+        name: metadata.key(),
         uid: metadata.uid.clone(),
         created: metadata.creation_timestamp.clone().unwrap_or_default(),
         internal_policy: policy(&spec.internal_traffic_policy),
@@ -76,7 +79,8 @@ fn add_ports(
         let Some(addresses) = Addresses::parse(service, family, node, problems) else { continue };
         let mut local_ips = BTreeSet::new();
         for port in &service.spec.ports {
-            let candidates = Candidates::collect(slices, port, family);
+            let candidates =
+                Candidates::collect(slices.iter().copied(), port, family, Some(&node.name));
             let built = addresses.build_port(port, &candidates, node);
             let Some(mut built) = built.filter(|built| seen.insert(built.cluster_ip)) else {
                 problems.push(format!("spec.ports: port `{:.64}` is invalid", port.name));
@@ -88,7 +92,7 @@ fn add_ports(
                     problems.push(format!("only the first {MAX_POOL_SIZE} endpoints are used"));
                 }
             }
-            elements += built.element_count().max(candidates.count() / CANDIDATES_PER_ELEMENT);
+            elements += built.element_count().max(candidates.len() / CANDIDATES_PER_ELEMENT);
             if elements > MAX_SERVICE_ELEMENTS {
                 problems.push(format!(
                     "it has more than {MAX_SERVICE_ELEMENTS} frontends, endpoints and source \
@@ -97,7 +101,9 @@ fn add_ports(
                 ));
                 return;
             }
-            local_ips.extend(candidates.local_ready().iter().map(SocketAddr::ip));
+            let local =
+                candidates.filter(|endpoint| endpoint.is_ready && *endpoint.node == *node.name);
+            local_ips.extend(local.iter().map(|(_, endpoint)| endpoint.ip));
             // A dual-stack pod is an endpoint in both families, but counts once.
             *local_ready = local_ips.len().max(*local_ready);
             ports.push(built);
@@ -139,7 +145,7 @@ impl Addresses {
             .chain(external_ips.map(|ip| (FrontendKind::ExternalIp, ip)))
             .filter(|(_, ip)| seen.insert(*ip))
             .collect();
-        let source_ranges = parse_source_ranges(spec, family, problems).map(|mut ranges| {
+        let source_ranges = service.source_ranges(family, problems).map(|mut ranges| {
             // A node that has the load balancer IP on an interface uses it as its source address.
             if node.addresses.iter().any(|ip| ranges.iter().any(|range| range.contains(ip))) {
                 ranges.extend(balancers.iter().copied().map(IpNet::from));
@@ -160,8 +166,8 @@ impl Addresses {
         node: &LocalNode,
     ) -> Option<ServicePort> {
         let (_, protocol) = PROTOCOLS.into_iter().find(|(name, _)| *name == port.protocol())?;
-        let cluster_ip = Frontend { ip: self.cluster_ip, protocol, port: parse_port(port.port?)? };
-        let node_port = parse_port(port.node_port).map(|port| {
+        let cluster_ip = Frontend { ip: self.cluster_ip, protocol, port: port.number()? };
+        let node_port = port.node_port().map(|port| {
             let ip = Family::of(self.cluster_ip).unspecified();
             (FrontendKind::NodePort, Frontend { ip, protocol, port })
         });
@@ -171,25 +177,15 @@ impl Addresses {
             cluster_ip,
             external: node_port.into_iter().chain(external).collect(),
             source_ranges: self.source_ranges.clone(),
-            cluster: candidates.cluster(node),
-            local: candidates.local(),
-            serving: if protocol == IPPROTO_UDP { candidates.serving() } else { Vec::new() },
+            cluster: candidates
+                .for_cluster_policy(Locality { node: &node.name, zone: &node.zone })
+                .addresses(),
+            local: candidates.for_local_policy(&node.name).addresses(),
+            serving: if protocol == IPPROTO_UDP {
+                candidates.filter(|endpoint| endpoint.is_serving).addresses()
+            } else {
+                Vec::new()
+            },
         })
     }
-}
-
-/// Returns the allowed clients in `family`, or `None` if all are allowed. An invalid range allows
-/// no client, but still makes the Service restricted.
-fn parse_source_ranges(
-    spec: &ServiceSpec,
-    family: Family,
-    problems: &mut Vec<String>,
-) -> Option<Vec<IpNet>> {
-    let texts = &spec.load_balancer_source_ranges;
-    let parse = |text: &String| parse_cidr("spec.loadBalancerSourceRanges", text, problems);
-    let mut ranges: Vec<IpNet> = texts.iter().filter_map(parse).collect();
-    let all_valid = ranges.len() == texts.len();
-    ranges.retain(|range| Family::of_net(range) == family);
-    let is_open = all_valid && ranges.is_empty() || ranges.iter().any(|it| it.prefix_len() == 0);
-    (!is_open).then_some(ranges)
 }

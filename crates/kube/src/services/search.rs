@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use weft_host::text::matches_name_prefix;
 
-use super::service_backends::{ip, items};
-use super::service_names::Service;
-use super::{Kube, KubeError};
+use super::service::{Port, Service};
+use super::slice::Slice;
+use crate::{Kube, KubeError};
 
 /// Maximum number of Services in a result. Each one costs a request for its EndpointSlices.
 const MAX_FOUND_SERVICES: usize = 16;
@@ -51,25 +50,25 @@ pub struct FoundService {
 impl ServiceSearch {
     fn matches(&self, service: &Service) -> bool {
         match self {
-            Self::Name(name) => *name == service.metadata.name || *name == service.qualified_name(),
-            Self::Prefix(prefix) => matches_name_prefix(&service.qualified_name(), prefix),
-            Self::Address(address) => service.addresses().any(|own| own == *address),
+            Self::Name(name) => *name == service.metadata.name || *name == service.metadata.key(),
+            Self::Prefix(prefix) => matches_name_prefix(&service.metadata.key(), prefix),
+            Self::Address(address) => {
+                service.cluster_ips().contains(address)
+                    || service.external_addresses().contains(address)
+            }
         }
     }
 }
 
 impl FoundService {
-    fn new(service: &Service, slices: &[Value]) -> Self {
-        let endpoints = slices.iter().flat_map(|slice| items(&slice["endpoints"]));
-        let parse_port = |port: &Value| {
-            let protocol = port["protocol"].as_str().unwrap_or("TCP").to_ascii_lowercase();
-            Some((port["port"].as_u64()?.try_into().ok()?, protocol))
-        };
-        let ports = slices.iter().flat_map(|slice| items(&slice["ports"]));
+    fn new(service: &Service, slices: &[Slice]) -> Self {
+        let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
+        let parse_port = |port: &Port| Some((port.number()?, port.protocol().to_ascii_lowercase()));
+        let ports = slices.iter().flat_map(|slice| &slice.ports);
         Self {
-            name: service.qualified_name(),
+            name: service.metadata.key(),
             cluster_ips: service.cluster_ips(),
-            endpoints: endpoints.filter_map(|endpoint| ip(&endpoint["addresses"][0])).collect(),
+            endpoints: endpoints.map(|endpoint| endpoint.ip).collect(),
             ports: ports.filter_map(parse_port).collect(),
         }
     }
@@ -90,7 +89,9 @@ impl Kube {
         let is_complete = self.visit_services(visit).await?;
         found.truncated = !is_complete || matches.len() > MAX_FOUND_SERVICES;
         for service in matches.iter().take(MAX_FOUND_SERVICES) {
-            let slices = self.list_endpoint_slices(service).await?;
+            let slices = Vec::from_iter(
+                self.list_endpoint_slices(service).await?.into_iter().map(Slice::from),
+            );
             found.services.push(FoundService::new(service, &slices));
         }
         Ok(found)

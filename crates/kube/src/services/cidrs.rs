@@ -5,7 +5,7 @@ use kube::core::params::ListParams;
 use kube::core::{ObjectList, Request};
 use serde::Deserialize;
 
-use super::{ApiPermission, Kube};
+use crate::{ApiPermission, Kube};
 
 const PATH: &str = "/apis/networking.k8s.io/v1/servicecidrs";
 const LIST: ApiPermission = ApiPermission::in_group("list", "networking.k8s.io", "servicecidrs");

@@ -1,0 +1,111 @@
+//! The parts that all watched API objects have. Their JSON is that of the API server.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::watch::Watched;
+
+/// The prefixes of the supported annotations, in order of precedence.
+const ANNOTATION_PREFIXES: [&str; 3] = ["weft.io/", "metallb.io/", "metallb.universe.tf/"];
+/// On a static pod's mirror pod, holds the UID that the container runtime knows.
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+/// The label with a node's zone.
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+
+/// Labels, annotations or a selector.
+pub type Labels = BTreeMap<String, String>;
+
+/// An API object.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Object<Spec: Default = Ignored, Status: Default = Ignored> {
+    /// The object's `metadata`.
+    pub metadata: Metadata,
+    /// The fields of `spec` that weft reads.
+    pub spec: Spec,
+    /// The fields of `status` that weft reads.
+    pub status: Status,
+}
+
+/// A `spec` or `status` of which weft reads nothing.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Ignored {}
+
+/// The `spec` of a kind that can be watched.
+pub trait WatchedSpec: Default + DeserializeOwned + Clone + Send + 'static {
+    /// See [`Watched::KEEP_IF_UNDECODABLE`].
+    const KEEP_IF_UNDECODABLE: bool = false;
+}
+
+/// Pods and namespaces. Without their labels, a pod could escape an EgressIP. An unknown pod cannot.
+impl WatchedSpec for Ignored {}
+
+/// Custom resources, whose `spec` is parsed later.
+impl WatchedSpec for serde_json::Value {
+    const KEEP_IF_UNDECODABLE: bool = true;
+}
+
+impl<Spec: WatchedSpec, Status: Default + DeserializeOwned + Clone + Send + 'static> Watched
+    for Object<Spec, Status>
+{
+    const KEEP_IF_UNDECODABLE: bool = Spec::KEEP_IF_UNDECODABLE;
+}
+
+/// The fields of `metadata` that weft reads.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[allow(missing_docs, reason = "the Kubernetes API documents these fields")]
+pub struct Metadata {
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    pub resource_version: String,
+    pub creation_timestamp: Option<String>,
+    #[serde(skip_serializing)]
+    pub deletion_timestamp: Option<String>,
+    pub labels: Labels,
+    #[serde(deserialize_with = "supported_annotations")]
+    pub(crate) annotations: Labels,
+}
+
+impl Metadata {
+    /// Returns `namespace/name`, or the name of a cluster-scoped object.
+    pub fn key(&self) -> String {
+        if self.namespace.is_empty() {
+            self.name.clone()
+        } else {
+            format!("{}/{}", self.namespace, self.name)
+        }
+    }
+
+    /// Returns the annotation `name` with weft's or MetalLB's prefix, unless it is empty.
+    pub fn annotation(&self, name: &str) -> Option<&str> {
+        let find = |prefix| {
+            self.annotations.iter().find(|(key, _)| key.strip_prefix(prefix) == Some(name))
+        };
+        let (_, value) = ANNOTATION_PREFIXES.into_iter().find_map(find)?;
+        Some(value.trim()).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the UID under which the container runtime knows a pod.
+    pub fn runtime_uid(&self) -> &str {
+        self.annotations.get(MIRROR_ANNOTATION).unwrap_or(&self.uid)
+    }
+}
+
+fn supported_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
+    let mut all = Labels::deserialize(deserializer)?;
+    all.retain(|key, _| {
+        key == MIRROR_ANNOTATION || ANNOTATION_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+    });
+    Ok(all)
+}
+
+/// Reads a field that the API server sends as `null` when it is empty.
+pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
