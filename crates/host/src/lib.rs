@@ -16,6 +16,7 @@ pub mod merge_join;
 pub mod panics;
 pub mod pending_tasks;
 pub mod rate_limit;
+pub mod readable;
 pub mod text;
 
 pub use locks::lock;

@@ -1,15 +1,14 @@
 //! The thread that turns API updates into nftables transactions, and repairs the table.
 
 use std::collections::BTreeSet;
-use std::os::unix::net::UnixDatagram;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tokio::io::Interest;
 use tokio::sync::{Notify, mpsc, watch};
 use weft_config::Config;
 use weft_host::lock;
 use weft_host::machine::now_ms;
+use weft_host::readable::ReadableSocket;
 use weft_kube::protected::Protected;
 use weft_kube::proxy::NodePortSettings;
 use weft_kube::services::ServiceChanges;
@@ -116,10 +115,7 @@ impl Engine {
 
     /// Handles inputs until all senders are dropped. Blocks its thread during transactions.
     pub(crate) async fn run(mut self, mut inputs: mpsc::Receiver<Input>) -> std::io::Result<()> {
-        // Tokio has no netlink socket type. This copy of the socket is only polled, never read.
-        let notifications = UnixDatagram::from(self.writer.table.fd().try_clone_to_owned()?);
-        notifications.set_nonblocking(true)?;
-        let notifications = tokio::net::UnixDatagram::from_std(notifications)?;
+        let notifications = ReadableSocket::new(self.writer.table.fd())?;
         self.load_cache();
         loop {
             let rebuild_at = match self.kernel {
@@ -132,12 +128,9 @@ impl Engine {
             let timer = tokio::time::sleep_until(rebuild_at.unwrap_or_else(Instant::now).into());
             tokio::select! {
                 () = timer, if rebuild_at.is_some() => self.rebuild(),
-                ready = notifications.readable() => {
+                ready = notifications.wait() => {
                     ready?;
-                    let _ = notifications.try_io::<()>(Interest::READABLE, || {
-                        self.check_notifications();
-                        Err(std::io::ErrorKind::WouldBlock.into())
-                    });
+                    self.check_notifications();
                 }
                 Ok(()) = self.protected.changed() => self.apply_protection(),
                 input = inputs.recv() => {

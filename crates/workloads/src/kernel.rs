@@ -6,6 +6,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -67,6 +68,16 @@ pub struct KernelFlows {
 pub struct FlowTables(BTreeMap<Family, ManagedTable>);
 
 impl FlowTables {
+    /// Returns the descriptors that become readable when [`Self::detect_damage`] should be called.
+    pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.0.values().map(ManagedTable::fd)
+    }
+
+    /// Returns true if another program has changed a table. [`Self::read`] then repairs it.
+    pub fn detect_damage(&mut self) -> bool {
+        self.0.values_mut().filter_map(ManagedTable::detect_damage).count() > 0
+    }
+
     /// Installs or repairs the rules, and reads the sets.
     pub fn read(
         &mut self,

@@ -28,7 +28,7 @@ const TABLES: [(&str, &str, &str); 8] = [
     ("ip weft-multicast", "early", "senders-"),
     (FLOWS, "input", "requests"),
 ];
-/// The agent checks this table only when it reads it, and only traffic fills its sets.
+/// Only traffic fills the sets of this table.
 const FLOWS: &str = "ip weft-flows";
 
 const DAMAGE: [&str; 5] = [
@@ -59,7 +59,7 @@ fn start() -> Result<PolicyLab> {
     }
     lab.add("shop", "web", 1, &[])?;
     wait_until("all tables and their elements", WAIT_TIMEOUT, || {
-        stimulate(&lab)?;
+        send_datagram(&lab)?;
         for (table, _, set) in TABLES {
             let listing = list_set(lab.cluster.node(1), table, set)?;
             let lacks_address = table.ends_with("-lb") && !listing.contains("172.31.117.200");
@@ -74,10 +74,9 @@ fn start() -> Result<PolicyLab> {
     Ok(lab)
 }
 
-/// Makes the agent read the flow history's tables, and then sends a datagram that they record.
-fn stimulate(lab: &PolicyLab) -> Result {
+/// Sends a datagram for the flow history to record.
+fn send_datagram(lab: &PolicyLab) -> Result {
     let node = lab.cluster.node(1);
-    node.request("GET", "/v1/policy/suggestion?namespace=shop", b"")?;
     let pod = Netns::named(&lab.pods["shop/web"].plan.netns);
     pod.run(|| UdpSocket::bind("0.0.0.0:0")?.send_to(b"", (node.plan.address, 9)))??;
     Ok(())
@@ -149,7 +148,7 @@ fn every_table_is_repaired_after_every_kind_of_damage() -> Result {
             damage(node, target, script).with_context(|| format!("{table}: {script}"))?;
             wait_until(&format!("the repair of {table} after `{script}`"), WAIT_TIMEOUT, || {
                 if table == FLOWS {
-                    stimulate(&lab)?;
+                    send_datagram(&lab)?;
                     ensure!(
                         list_set(node, table, set)?.contains("elements"),
                         "no flow is recorded"

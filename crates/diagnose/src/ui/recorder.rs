@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use futures_util::future::select_all;
 use futures_util::{StreamExt, stream};
+use weft_host::readable::ReadableSocket;
 use weft_host::{lock, machine};
 use weft_mesh::net::PeerNet;
 use weft_multicast::Multicast;
@@ -60,8 +62,25 @@ pub(super) async fn run(ui: &WebUi, local: &Arc<LocalHistory>) {
         });
         ui.conditions.set(Reason::FlowHistoryFailed, condition);
         tokio::time::sleep(UPDATE_COOLDOWN).await;
-        let _ = tokio::time::timeout(UPDATE_INTERVAL, local.update_requested.notified()).await;
+        tokio::select! {
+            () = tokio::time::sleep(UPDATE_INTERVAL) => {}
+            () = local.update_requested.notified() => {}
+            Ok(()) = wait_for_damage(&tables) => {}
+        }
     }
+}
+
+/// Waits until another program has changed a table. A changed chain policy can drop all traffic.
+async fn wait_for_damage(tables: &Mutex<FlowTables>) -> std::io::Result<()> {
+    let sockets = lock(tables).fds().map(ReadableSocket::new).collect::<Result<Vec<_>, _>>()?;
+    if sockets.is_empty() {
+        return Err(std::io::ErrorKind::NotFound.into());
+    }
+    while !lock(tables).detect_damage() {
+        let (result, ..) = select_all(sockets.iter().map(|socket| Box::pin(socket.wait()))).await;
+        result?;
+    }
+    Ok(())
 }
 
 async fn update(
