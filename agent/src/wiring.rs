@@ -186,6 +186,7 @@ pub(crate) async fn wire(
         consensus: consensus.clone(),
         underlay: underlay.clone(),
         fast_path: dataplane.flows(),
+        sweeper: dataplane.sweeper(),
         protected: protected.subscribe(),
     };
     let catalog = ServiceCatalog::default();

@@ -31,6 +31,7 @@ use crate::plan::routes::{PASSWORD_SECRET, Passwords, plan_sessions};
 use crate::problem::{Problem, Subject};
 use crate::report::{address_problems, describe_addresses, describe_pools};
 use crate::settings::Settings;
+use crate::stale_flows::StaleFlows;
 use crate::store::{ApiUpdate, Changes, Store};
 
 /// Interval of retries after kernel errors, of conntrack cleanups, and of the search for problems.
@@ -69,6 +70,7 @@ pub(crate) struct Outputs {
     pub password_keys: watch::Sender<Vec<String>>,
 
     pub speaker: Speaker,
+    pub stale_flows: StaleFlows,
     pub egress: Mutex<EgressPlan>,
     pub guard: GuardPublisher,
     pub port_shortage: Mutex<Option<Problem>>,
@@ -185,6 +187,8 @@ impl Engine {
             Settings { valid_specs, ..Settings::default() },
         );
         store.changes.settings = true;
+        let open_table = |family| TableWriter::open(family, me, outputs.stale_flows.clone());
+        let tables = [open_table(Family::V4)?, open_table(Family::V6)?];
         Ok(Self {
             inputs: Inputs {
                 config,
@@ -200,7 +204,7 @@ impl Engine {
             outputs,
             cache,
             use_cache_at,
-            tables: [TableWriter::open(Family::V4, me)?, TableWriter::open(Family::V6, me)?],
+            tables,
             previous_rules: Some(previous_rules),
             kernel_error: None,
             services: BTreeMap::new(),
@@ -418,7 +422,7 @@ impl Engine {
             || self.previous_rules.is_some()
             || established != self.established_routers;
         self.established_routers = established;
-        let cleanup = self.tables.iter_mut().try_for_each(TableWriter::delete_stale_flows);
+        self.outputs.stale_flows.start_sweep();
         let probed_nodes = lock(&self.outputs.probed_nodes).clone();
         self.cache.is_outdated |= probed_nodes != self.inputs.probed_nodes;
         self.inputs.probed_nodes = probed_nodes;
@@ -426,7 +430,7 @@ impl Engine {
             self.cache.begin_write(self.inputs.snapshot());
         }
         let mut problems = self.current_problems();
-        problems.extend(cleanup.err().map(|it| {
+        problems.extend(self.outputs.stale_flows.error().map(|it| {
             Problem::new(
                 Reason::LoadBalancerFailed,
                 &format!("cannot delete conntrack entries: {it}"),

@@ -39,6 +39,7 @@ use crate::nft::TABLE;
 use crate::plan::egress::Attachment;
 use crate::plan::routes::PASSWORD_SECRET;
 use crate::problem::{Problem, Subject};
+use crate::stale_flows::StaleFlows;
 use crate::{cache, objects, port_usage};
 
 /// Number of updates that may wait for the engine. One update can be a page of 500 objects.
@@ -111,6 +112,7 @@ impl Balancer {
             });
             return Ok(None);
         }
+        let stale_flows = StaleFlows::new(dataplane.sweeper());
         let guard = GuardPublisher::new(dataplane.clone());
         let observer = ClusterObserver {
             node_name: config.node_name.clone(),
@@ -127,6 +129,7 @@ impl Balancer {
             elections: Mutex::default(),
             egress: Mutex::default(),
             guard,
+            stale_flows,
             port_shortage: Mutex::default(),
             probed_nodes: Mutex::default(),
             writes: watch::Sender::default(),

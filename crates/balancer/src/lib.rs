@@ -28,6 +28,7 @@ mod report;
 mod resources;
 mod settings;
 mod sharing;
+mod stale_flows;
 mod store;
 mod stored_slices;
 #[cfg(test)]

@@ -9,21 +9,17 @@
 
 mod missing_snat;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use weft_proto::Family;
 
 use crate::firewall::ruleset::{HostPort, moved_ports};
 use crate::firewall::spec::Elements;
 pub(crate) use missing_snat::flush_missing_snat;
-use weft_netlink::conntrack::{self, Entry, Filter, local_addresses};
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::conntrack::{Entry, Filter, Sweeper};
 use weft_netlink::uapi::IPPROTO_UDP;
 
-/// Deletes the stale UDP conntrack entries of host ports that were added, moved or removed. Runs on
-/// its own thread because the table may hold a million entries.
-pub(crate) fn flush_stale_host_ports(before: &Elements, after: &Elements) {
+/// Deletes the stale UDP conntrack entries of host ports that were added, moved or removed.
+pub(crate) fn flush_stale_host_ports(sweeper: &Sweeper, before: &Elements, after: &Elements) {
     let udp = |from, to| -> Vec<HostPort> {
         moved_ports(from, to).into_iter().filter(|port| port.protocol == IPPROTO_UDP).collect()
     };
@@ -31,7 +27,10 @@ pub(crate) fn flush_stale_host_ports(before: &Elements, after: &Elements) {
     if new.is_empty() && old.is_empty() {
         return;
     }
-    let work = move || match delete_stale_entries(&new, &old) {
+    let is_stale = move |entry: &Entry, own: &BTreeSet<IpAddr>| {
+        UdpEntry::of(entry).is_some_and(|udp| own.contains(&udp.dst) && udp.is_stale(&new, &old))
+    };
+    sweeper.delete_where(Filter::All, is_stale, |result| match result {
         Ok(0) => {}
         Ok(count) => {
             tracing::info!(
@@ -44,30 +43,7 @@ pub(crate) fn flush_stale_host_ports(before: &Elements, after: &Elements) {
             "cannot delete stale conntrack entries; active UDP clients may still be forwarded to \
              the previous target of a host port"
         ),
-    };
-    if let Err(error) = std::thread::Builder::new().name("ports-ct".to_owned()).spawn(work) {
-        tracing::warn!(%error, "cannot start the thread that deletes stale UDP conntrack entries of host ports");
-    }
-}
-
-/// Deletes UDP conntrack entries that bypass the `new` host ports or still use the `old` ones.
-/// Returns how many were deleted.
-fn delete_stale_entries(new: &[HostPort], old: &[HostPort]) -> Result<u64, NetlinkError> {
-    let own = local_addresses(&mut NetlinkSocket::open(NETLINK_ROUTE)?)?;
-    let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
-    let mut stale = Vec::new();
-    for family in Family::ALL {
-        if !new.iter().chain(old).any(|port| Family::of(port.pod) == family) {
-            continue;
-        }
-        conntrack::dump(&mut netfilter, Filter::Family(family), |entry| {
-            let udp = UdpEntry::of(entry).filter(|udp| own.contains(&udp.dst));
-            if udp.is_some_and(|udp| udp.is_stale(new, old)) {
-                stale.push(entry.key());
-            }
-        })?;
-    }
-    Ok(conntrack::delete(&mut netfilter, stale)?.done)
+    });
 }
 
 /// The conntrack entry of a UDP connection.

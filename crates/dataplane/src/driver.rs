@@ -560,7 +560,11 @@ impl Driver {
             )
             .is_ok()
             {
-                conntrack::flush_stale_host_ports(&self.cache.rules.elements, &desired_elements);
+                conntrack::flush_stale_host_ports(
+                    &self.shared.sweeper,
+                    &self.cache.rules.elements,
+                    &desired_elements,
+                );
                 self.cache.rules.elements = desired_elements;
                 return Ok(Some("restore nftables ruleset elements"));
             }
@@ -568,8 +572,12 @@ impl Driver {
         }
         transaction::replace(&mut self.sockets.nft, &self.target.ruleset, &desired_elements)
             .map_err(|e| nftables_error("replace table weft", e))?;
-        conntrack::flush_missing_snat(intent);
-        conntrack::flush_stale_host_ports(&self.cache.rules.elements, &desired_elements);
+        conntrack::flush_missing_snat(&self.shared.sweeper, intent);
+        conntrack::flush_stale_host_ports(
+            &self.shared.sweeper,
+            &self.cache.rules.elements,
+            &desired_elements,
+        );
         self.cache.rules =
             ObservedRules { table: self.target.ruleset.table.clone(), elements: desired_elements };
         Ok(Some("restore nftables ruleset"))

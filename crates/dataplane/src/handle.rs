@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{oneshot, watch};
+use weft_netlink::conntrack::Sweeper;
 use weft_proto::api::{Condition, DataplaneStatus};
 use weft_proto::names::MIN_MTU4;
 
@@ -55,6 +56,7 @@ impl Dataplane {
             report: Mutex::default(),
             applied: watch::Sender::new(Applied::default()),
             flows: Arc::default(),
+            sweeper: Sweeper::spawn().map_err(io("start the conntrack thread"))?,
             waker,
         });
         let driver_shared = shared.clone();
@@ -88,6 +90,11 @@ impl DataplaneHandle {
             inbox.changes.extend(changes);
         }
         shared.wake();
+    }
+
+    /// Returns the thread that deletes this node's stale conntrack entries.
+    pub fn sweeper(&self) -> Sweeper {
+        self.owner.shared.sweeper.clone()
     }
 
     /// Replaces the egress guard. Until the first call, that of the previous run applies.

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{oneshot, watch};
+use weft_netlink::conntrack::Sweeper;
 use weft_netlink::thread;
 use weft_proto::api::{Condition, DataplaneStatus};
 use weft_proto::attachment::{Alias, AttachmentKey};
@@ -83,6 +84,7 @@ pub(crate) struct Shared {
     pub report: Mutex<Report>,
     pub applied: watch::Sender<Applied>,
     pub flows: Arc<Flows>,
+    pub sweeper: Sweeper,
     pub waker: UnixStream,
 }
 

@@ -14,6 +14,7 @@ use weft_kube::proxy::NodePortSettings;
 use weft_kube::services::ServiceChanges;
 use weft_kube::watch::Update;
 use weft_netlink::bypass::Bypass;
+use weft_netlink::conntrack::Sweeper;
 use weft_netlink::socket::NetlinkError;
 use weft_nftables::managed::TRANSACTION_ELEMENTS;
 use weft_nftables::verify::{Activity, Damage};
@@ -90,6 +91,7 @@ impl Engine {
         protected: watch::Receiver<Arc<Protected>>,
         published: Published,
         fast_path: Arc<dyn Bypass>,
+        sweeper: Sweeper,
     ) -> Result<Self, NetlinkError> {
         let mut writer = TableWriter::open()?;
         let is_installed = is_serving(&mut writer)?;
@@ -101,7 +103,7 @@ impl Engine {
             store: Store::new(node),
             kube_proxy_node_ports: None,
             writer,
-            cleaner: Cleaner::spawn(published.table.clone(), fast_path)?,
+            cleaner: Cleaner::spawn(published.table.clone(), fast_path, sweeper)?,
             published,
             kernel: if is_installed {
                 KernelState::Adopted

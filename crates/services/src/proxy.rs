@@ -21,6 +21,7 @@ use weft_kube::problem_events::publish_problems;
 use weft_kube::protected::Protected;
 use weft_kube::services::ServiceCatalog;
 use weft_netlink::bypass::Bypass;
+use weft_netlink::conntrack::Sweeper;
 use weft_nftables::table::Table;
 use weft_proto::api::Condition;
 use weft_proto::api::services::{SERVICE_PROXY_OFF, ServiceList, ServiceProxyStatus};
@@ -49,6 +50,8 @@ pub struct ServiceProxyInputs {
     pub underlay: Vec<IpAddr>,
     /// The fast path, which may have connections to Services that conntrack lacks.
     pub fast_path: Arc<dyn Bypass>,
+    /// Deletes the conntrack entries of removed endpoints.
+    pub sweeper: Sweeper,
     /// The addresses that no Service may take.
     pub protected: watch::Receiver<Arc<Protected>>,
 }
@@ -71,8 +74,15 @@ impl ServiceProxy {
         catalog: &ServiceCatalog,
         tasks: &mut PendingTasks,
     ) -> Result<Option<Arc<Self>>> {
-        let ServiceProxyInputs { config, kubernetes, consensus, underlay, fast_path, protected } =
-            inputs;
+        let ServiceProxyInputs {
+            config,
+            kubernetes,
+            consensus,
+            underlay,
+            fast_path,
+            sweeper,
+            protected,
+        } = inputs;
         let kubernetes = kubernetes.filter(|_| config.service_proxy != ServiceProxyMode::ForceOff);
         let Some((kube, events)) = kubernetes else { return remove(&config).map(|_| None) };
         if !must_serve(&config)? {
@@ -93,7 +103,8 @@ impl ServiceProxy {
             addresses: underlay,
             ..LocalNode::default()
         };
-        let engine = Engine::open(config.clone(), node, protected, state.clone(), fast_path);
+        let engine =
+            Engine::open(config.clone(), node, protected, state.clone(), fast_path, sweeper);
         let (inputs, mut exited) = spawn_engine(engine.context("cannot start the service proxy")?)?;
         let monitor = KubeProxyMonitor::open(config.clone(), state.clone(), inputs.clone())?;
         let (members, this) = (consensus.clone(), proxy.clone());

@@ -1,17 +1,18 @@
 //! Deletes the conntrack and session affinity entries that would keep sending clients to a removed
-//! endpoint. Each has its own thread, because the conntrack table may have a million entries.
+//! endpoint. Each has its own thread, so that a large conntrack table delays neither the rules nor
+//! the affinity entries.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_host::lock;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::codec::attr;
 use weft_netlink::conntrack::uapi::{IPS_DST_NAT, IPS_SEEN_REPLY};
-use weft_netlink::conntrack::{self, Entry, Filter};
+use weft_netlink::conntrack::{self, Entry, Filter, Sweeper};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::batch::{Batch, ElementChunks, for_each_element, ignore_enoent};
@@ -24,8 +25,8 @@ use crate::nft::sets::{Set, decode_affinity};
 use crate::table::Table;
 
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The pause after a cleanup, as a multiple of its duration. It limits the CPU use under churn.
-const CLEANUP_PAUSE_FACTOR: u32 = 3;
+/// The pause after a search for affinity entries, as a multiple of its duration. It limits the CPU use under churn.
+const AFFINITY_PAUSE_FACTOR: u32 = 3;
 
 /// Says which kinds of entries may have become stale.
 #[derive(Debug, Clone, Default)]
@@ -80,23 +81,27 @@ impl Cleaner {
     pub(crate) fn spawn(
         table: Arc<Mutex<Table>>,
         fast_path: Arc<dyn Bypass>,
+        sweeper: Sweeper,
     ) -> Result<Self, NetlinkError> {
-        let (mut netfilter, mut route) =
-            (NetlinkSocket::open(NETLINK_NETFILTER)?, NetlinkSocket::open(NETLINK_ROUTE)?);
-        let shared = table.clone();
+        let (mut route, shared) = (NetlinkSocket::open(NETLINK_ROUTE)?, table.clone());
         let conntrack = spawn_worker("services-ct", move |request| {
-            clean_conntrack(&mut netfilter, &mut route, &*fast_path, &shared, request)
-                .map(|()| true)
+            let local = route.retry_or_accept(conntrack::local_addresses)?;
+            fast_path.invalidate();
+            fast_path.hand_over(&|entry| request.is_stale(entry, &lock(&shared), &local));
+            sweep_conntrack(&sweeper, shared.clone(), request.clone())?;
+            Ok(true)
         })?;
         let mut socket = NetlinkSocket::open_nft_writer()?;
         // Affinity comes first, because it decides where a UDP flow goes once its entry is gone.
         let requests = spawn_worker("affinity", move |request| {
+            let start = Instant::now();
             // A packet that is in flight can put a deleted entry back, so repeat until none is
             // found.
             let is_done = !request.affinity || clean_affinity(&mut socket, &table)? == 0;
             if request.conntrack {
                 let _ = conntrack.send(request.clone());
             }
+            std::thread::sleep(start.elapsed() * AFFINITY_PAUSE_FACTOR);
             Ok(is_done)
         })?;
         Ok(Self { requests })
@@ -121,39 +126,33 @@ fn spawn_worker(
         let (mut unfinished, mut is_failing) = (None, false);
         while let Some(mut request) = unfinished.take().or_else(|| queue.recv().ok()) {
             queue.try_iter().for_each(|more| request.merge(more));
-            let start = Instant::now();
             let result = clean(&request);
             if let (Err(error), false) = (&result, is_failing) {
                 tracing::warn!("cannot delete the flows to removed Service endpoints: {error}");
             }
             is_failing = result.is_err();
             unfinished = (result != Ok(true)).then_some(request);
-            let pause = if is_failing {
-                CLEANUP_RETRY_DELAY
-            } else {
-                start.elapsed() * CLEANUP_PAUSE_FACTOR
-            };
-            std::thread::sleep(pause);
+            if is_failing {
+                std::thread::sleep(CLEANUP_RETRY_DELAY);
+            }
         }
     })?;
     Ok(requests)
 }
 
-fn clean_conntrack(
-    netfilter: &mut NetlinkSocket,
-    route: &mut NetlinkSocket,
-    fast_path: &dyn Bypass,
-    table: &Mutex<Table>,
-    request: &CleanupRequest,
-) -> Result<(), NetlinkError> {
-    let local = route.retry_or_accept(conntrack::local_addresses)?;
-    fast_path.invalidate();
-    fast_path.hand_over(&|entry| request.is_stale(entry, &lock(table), &local));
-    let mut stale = Vec::new();
-    conntrack::dump(netfilter, Filter::All, |entry| {
-        stale.extend(request.is_stale(entry, &lock(table), &local).then(|| entry.key()));
-    })?;
-    conntrack::delete(netfilter, stale)?.first_error.map_or(Ok(()), Err)
+/// Deletes the stale conntrack entries, and waits until that is done.
+fn sweep_conntrack(
+    sweeper: &Sweeper,
+    table: Arc<Mutex<Table>>,
+    request: CleanupRequest,
+) -> Result<u64, NetlinkError> {
+    let (sender, result) = mpsc::channel();
+    sweeper.delete_where(
+        Filter::All,
+        move |entry, local| request.is_stale(entry, &lock(&table), local),
+        move |outcome| drop(sender.send(outcome)),
+    );
+    result.recv().unwrap_or_else(|_| Err(NetlinkError::interrupted()))
 }
 
 /// Deletes the stale session affinity entries, and returns their number.

@@ -5,10 +5,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_layer2::NodeKey;
-use weft_netlink::conntrack::{self, Filter};
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::socket::NetlinkError;
 use weft_nftables::layout::tables;
 use weft_nftables::managed::{ManagedTable, TRANSACTION_ELEMENTS};
 use weft_nftables::set::Element;
@@ -18,6 +16,7 @@ use weft_proto::Family;
 use super::rules::{RuleBuilder, RuleInputs};
 use super::sets::{frontend_elements, set_specs};
 use crate::plan::frontends::{BackendChange, Backends, Frontend};
+use crate::stale_flows::StaleFlows;
 
 pub(crate) const TABLE: &str = tables::BALANCER;
 
@@ -29,14 +28,17 @@ pub(crate) struct TableWriter {
     table: ManagedTable,
     /// The frontends in the kernel's sets. `None` after an error, and without a table.
     installed: Option<Frontends>,
-    /// The UDP frontends whose conntrack entries may lead to a removed endpoint.
-    stale_udp: BTreeSet<Frontend>,
+    stale_flows: StaleFlows,
 }
 
 impl TableWriter {
-    pub(crate) fn open(family: Family, me: NodeKey) -> Result<Self, NetlinkError> {
+    pub(crate) fn open(
+        family: Family,
+        me: NodeKey,
+        stale_flows: StaleFlows,
+    ) -> Result<Self, NetlinkError> {
         let table = ManagedTable::adopt(TableId::ip(family, TABLE), set_specs(family))?;
-        Ok(Self { family, me, table, installed: None, stale_udp: BTreeSet::new() })
+        Ok(Self { family, me, table, installed: None, stale_flows })
     }
 
     /// Returns true if another program has changed the table, and the backoff has ended.
@@ -101,7 +103,15 @@ impl TableWriter {
             for (elements, frontends) in [(&mut before, old), (&mut after, new)] {
                 let Some(backends) = frontends.get(&frontend) else { continue };
                 elements.extend(frontend_elements(self.me, frontend, backends));
-                self.stale_udp.extend((!backends.serving.is_empty()).then_some(frontend));
+            }
+            let serving = |frontends: &Frontends| {
+                frontends
+                    .get(&frontend)
+                    .map(|backends| backends.serving.clone())
+                    .unwrap_or_default()
+            };
+            if !serving(old).is_empty() || !serving(new).is_empty() {
+                self.stale_flows.record_change(frontend, serving(new));
             }
             if before.len().max(after.len()) >= TRANSACTION_ELEMENTS {
                 self.table
@@ -109,28 +119,5 @@ impl TableWriter {
             }
         }
         self.table.replace_elements(&before, &after)
-    }
-
-    /// Deletes the UDP conntrack entries of removed endpoints. The service proxy does so too, but
-    /// these rules recreate an entry if it is faster.
-    pub(crate) fn delete_stale_flows(&mut self) -> Result<(), NetlinkError> {
-        let Some(installed) = self.installed.as_ref().filter(|_| !self.stale_udp.is_empty()) else {
-            return Ok(());
-        };
-        let (mut socket, mut stale) = (NetlinkSocket::open(NETLINK_NETFILTER)?, Vec::new());
-        conntrack::dump(&mut socket, Filter::Family(self.family), |entry| {
-            let frontend =
-                Frontend { address: entry.original.destination, protocol: entry.original.protocol };
-            if self.stale_udp.contains(&frontend)
-                && installed
-                    .get(&frontend)
-                    .is_none_or(|it| !it.serving.contains(&entry.reply.source))
-            {
-                stale.push(entry.key());
-            }
-        })?;
-        conntrack::delete(&mut socket, stale)?.first_error.map_or(Ok(()), Err)?;
-        self.stale_udp.clear();
-        Ok(())
     }
 }

@@ -13,20 +13,22 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 
 use crate::intent::Intent;
 use weft_netlink::conntrack::uapi::{IPS_SEEN_REPLY, IPS_SRC_NAT};
-use weft_netlink::conntrack::{self, Entry, Filter, local_addresses};
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::conntrack::{Entry, Filter, Sweeper};
 
 const REPLIED_OR_SNAT: u32 = IPS_SEEN_REPLY | IPS_SRC_NAT;
 
 /// Deletes the conntrack entries of connections that lack SNAT because they started without weft's
-/// nftables rules. Called after the whole ruleset is installed. Runs on its own thread.
-pub(crate) fn flush_missing_snat(intent: &Intent) {
+/// nftables rules. Called after the whole ruleset is installed.
+pub(crate) fn flush_missing_snat(sweeper: &Sweeper, intent: &Intent) {
     let network = PodNetwork { ranges: intent.ranges.clone(), local_blocks: intent.blocks.clone() };
-    let work = move || match network.delete_stale_entries() {
+    let is_stale = move |entry: &Entry, own: &BTreeSet<IpAddr>| {
+        UnrepliedEntry::of(entry).is_some_and(|unreplied| network.needs_snat(unreplied, own))
+    };
+    let filter = Filter::Status { mask: REPLIED_OR_SNAT, value: 0 };
+    sweeper.delete_where(filter, is_stale, |result| match result {
         Ok(0) => {}
         Ok(count) => {
             tracing::info!(
@@ -40,11 +42,7 @@ pub(crate) fn flush_missing_snat(intent: &Intent) {
             "cannot delete conntrack entries; egress connections that started without weft's \
              rules may keep getting no replies"
         ),
-    };
-    if let Err(error) = std::thread::Builder::new().name("begun-ct".to_owned()).spawn(work) {
-        tracing::warn!(%error, "cannot start the thread that deletes conntrack entries of connections that started \
-             without weft's rules");
-    }
+    });
 }
 
 /// The address ranges of pods.
@@ -55,19 +53,6 @@ struct PodNetwork {
 }
 
 impl PodNetwork {
-    fn delete_stale_entries(&self) -> Result<u64, NetlinkError> {
-        let own = local_addresses(&mut NetlinkSocket::open(NETLINK_ROUTE)?)?;
-        let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
-        let mut stale = Vec::new();
-        let filter = Filter::Status { mask: REPLIED_OR_SNAT, value: 0 };
-        conntrack::dump(&mut netfilter, filter, |entry| {
-            if UnrepliedEntry::of(entry).is_some_and(|it| self.needs_snat(it, &own)) {
-                stale.push(entry.key());
-            }
-        })?;
-        Ok(conntrack::delete(&mut netfilter, stale)?.done)
-    }
-
     /// Returns true if weft's rules would SNAT this connection. They masquerade egress traffic from
     /// the pod CIDR, and traffic from this node's non-overlay addresses to pods on other nodes.
     /// Egress that is routed through a pod is an exception that is ignored here, because deleting

@@ -174,7 +174,7 @@ impl Driver {
             // The cached state was outdated, so update the whole ruleset.
             return self.apply_rules().map(drop);
         }
-        conntrack::flush_stale_host_ports(&from, &to);
+        conntrack::flush_stale_host_ports(&self.shared.sweeper, &from, &to);
         for key in from.keys() {
             self.cache.rules.elements.remove(key);
         }

@@ -1,6 +1,7 @@
 //! Dumps, creates, updates and deletes conntrack entries through a `NETLINK_NETFILTER` socket.
 
 mod entry;
+mod sweeper;
 #[cfg(test)]
 mod tests;
 pub mod uapi;
@@ -13,6 +14,7 @@ use weft_proto::Family;
 
 pub use self::entry::{Entry, EntryKey, TcpInfo, Tuple};
 use self::entry::{write_source, write_tcp_flags};
+pub use self::sweeper::Sweeper;
 use self::uapi::*;
 use crate::codec::Writer;
 use crate::route::{self, Address};
@@ -30,7 +32,7 @@ pub fn local_addresses(route: &mut NetlinkSocket) -> Result<BTreeSet<IpAddr>, Ne
 
 /// Selects the entries of a dump. The kernel skips the others in a fraction of the time that it
 /// needs to serialize them.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Filter {
     /// All entries of both families.
     All,
