@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weft_host::files;
-use weft_host::rate_limit::write_cooldown;
+use weft_host::paced_file::PacedFile;
 
 use crate::plan::lan::LanView;
 use crate::plan::routes::Passwords;
@@ -39,23 +39,14 @@ struct Contents {
 
 pub(crate) struct Cache {
     path: PathBuf,
-    /// Whether the inputs have changed since the last write began.
-    pub is_outdated: bool,
-    /// The error of the latest write, if it failed.
-    pub error: Option<String>,
-    next_write: Instant,
-    /// A slow disk must not delay a failover, so a thread writes the file. It returns the size.
-    writer: Option<JoinHandle<std::io::Result<u64>>>,
+    pub file: Arc<PacedFile>,
 }
 
 impl Cache {
     pub(crate) fn new(state_dir: &Path) -> Self {
         Self {
             path: state_dir.join(FILE),
-            is_outdated: false,
-            error: None,
-            next_write: Instant::now(),
-            writer: None,
+            file: PacedFile::new(MIN_WRITE_INTERVAL, MAX_WRITE_INTERVAL),
         }
     }
 
@@ -68,32 +59,15 @@ impl Cache {
         (contents.version == FORMAT_VERSION).then_some(contents.snapshot)
     }
 
-    pub(crate) fn is_write_due(&mut self) -> bool {
-        if self.writer.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.finish_write();
-        }
-        self.is_outdated && self.writer.is_none() && Instant::now() >= self.next_write
-    }
-
-    pub(crate) fn begin_write(&mut self, snapshot: Snapshot) {
-        self.finish_write();
+    pub(crate) fn schedule_write(&self, snapshot: Snapshot) {
         let (path, contents) = (self.path.clone(), Contents { version: FORMAT_VERSION, snapshot });
-        let write =
-            move || files::replace_json(&path, &contents).and_then(|()| Ok(path.metadata()?.len()));
-        self.writer = std::thread::Builder::new().spawn(write).ok();
-        self.is_outdated = self.writer.is_none();
+        self.file.schedule(move || {
+            files::replace_with_checksum(&path, &serde_json::to_vec_pretty(&contents)?)
+        });
     }
 
-    /// Waits for the write in progress.
-    pub(crate) fn finish_write(&mut self) {
-        let Some(Ok(result)) = self.writer.take().map(JoinHandle::join) else { return };
-        self.error = result
-            .as_ref()
-            .err()
-            .map(|error| format!("cannot write {}: {error}", self.path.display()));
-        self.is_outdated |= result.is_err();
-        self.next_write = Instant::now()
-            + write_cooldown(result.unwrap_or(0) as usize)
-                .clamp(MIN_WRITE_INTERVAL, MAX_WRITE_INTERVAL);
+    /// Describes the error of the latest write, if it failed.
+    pub(crate) fn error(&self) -> Option<String> {
+        Some(format!("cannot write {}: {}", self.path.display(), self.file.error()?))
     }
 }

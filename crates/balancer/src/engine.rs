@@ -69,6 +69,7 @@ pub(crate) struct Outputs {
     /// The keys of the BGP passwords that are needed.
     pub password_keys: watch::Sender<Vec<String>>,
 
+    pub cache: Cache,
     pub speaker: Speaker,
     pub stale_flows: StaleFlows,
     pub egress: Mutex<EgressPlan>,
@@ -149,7 +150,7 @@ impl Inputs {
 pub(crate) struct Engine {
     inputs: Inputs,
     outputs: Arc<Outputs>,
-    cache: Cache,
+    is_cache_outdated: bool,
     /// When the cache file may be used, if there is one.
     use_cache_at: Option<Instant>,
     tables: [TableWriter; 2],
@@ -174,8 +175,7 @@ impl Engine {
         report: Report,
         attachments: Vec<Attachment>,
     ) -> Result<Self, NetlinkError> {
-        let (cache, me) = (Cache::new(&config.state_dir), NodeKey::of(&cluster.me));
-        let snapshot = cache.load();
+        let (snapshot, me) = (outputs.cache.load(), NodeKey::of(&cluster.me));
         let use_cache_at = snapshot.is_some().then(|| Instant::now() + CACHE_FALLBACK_DELAY);
         let Snapshot { objects, valid_specs, passwords, mut lan, probed_nodes } =
             snapshot.unwrap_or_default();
@@ -202,7 +202,7 @@ impl Engine {
                 probed_nodes,
             },
             outputs,
-            cache,
+            is_cache_outdated: false,
             use_cache_at,
             tables,
             previous_rules: Some(previous_rules),
@@ -238,10 +238,13 @@ impl Engine {
                 maintained_at = Instant::now();
             }
         }
-        if self.cache.is_outdated {
-            self.cache.begin_write(self.inputs.snapshot());
+        self.schedule_cache_write();
+    }
+
+    fn schedule_cache_write(&mut self) {
+        if std::mem::take(&mut self.is_cache_outdated) {
+            self.outputs.cache.schedule_write(self.inputs.snapshot());
         }
-        self.cache.finish_write();
     }
 
     /// Releases the pods that need no egress IP while Services are still being listed.
@@ -296,7 +299,7 @@ impl Engine {
         if !is_applied {
             self.apply_plans();
         }
-        self.cache.is_outdated = true;
+        self.is_cache_outdated = true;
     }
 
     /// Plans these Services again. Returns the changes, or `None` if more than backends has changed.
@@ -424,11 +427,9 @@ impl Engine {
         self.established_routers = established;
         self.outputs.stale_flows.start_sweep();
         let probed_nodes = lock(&self.outputs.probed_nodes).clone();
-        self.cache.is_outdated |= probed_nodes != self.inputs.probed_nodes;
+        self.is_cache_outdated |= probed_nodes != self.inputs.probed_nodes;
         self.inputs.probed_nodes = probed_nodes;
-        if self.cache.is_write_due() {
-            self.cache.begin_write(self.inputs.snapshot());
-        }
+        self.schedule_cache_write();
         let mut problems = self.current_problems();
         problems.extend(self.outputs.stale_flows.error().map(|it| {
             Problem::new(
@@ -457,7 +458,7 @@ impl Engine {
             .as_ref()
             .map(|it| format!("cannot install the forwarding rules: {it}"));
         all.extend(
-            [&lan.report.error, &rejected, &self.cache.error]
+            [&lan.report.error, &rejected, &self.outputs.cache.error()]
                 .into_iter()
                 .flatten()
                 .map(|why| Problem::new(Reason::LoadBalancerFailed, why)),

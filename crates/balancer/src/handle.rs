@@ -30,6 +30,7 @@ use weft_proto::api::Condition;
 use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus};
 
 use crate::api::{watches, writer};
+use crate::cache::Cache;
 use crate::cluster::{ClusterObserver, ClusterView};
 use crate::engine::{Engine, Input, Outputs};
 use crate::failure_detector::{FailureDetector, PROBE_INTERVAL};
@@ -129,6 +130,7 @@ impl Balancer {
             elections: Mutex::default(),
             egress: Mutex::default(),
             guard,
+            cache: Cache::new(&config.state_dir),
             stale_flows,
             port_shortage: Mutex::default(),
             probed_nodes: Mutex::default(),
@@ -184,6 +186,7 @@ impl Balancer {
         tokio::select! {
             () = engine.closed() => {}
             () = follow_leases => {}
+            () = self.outputs.cache.file.clone().run() => {}
             () = port_usage::monitor(&self.outputs) => {}
             () = follow_cluster(observer, &self.outputs, &engine) => {}
             () = follow_passwords(&kube, self.outputs.password_keys.subscribe(), &engine) => {}
@@ -231,6 +234,11 @@ impl Balancer {
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         lock(&self.engine).take().map(JoinHandle::join);
+        if self.outputs.cache.file.flush().is_err()
+            && let Some(why) = self.outputs.cache.error()
+        {
+            tracing::warn!("{why}");
+        }
     }
 
     /// Returns the load balancer's section of `agent status`.

@@ -58,7 +58,14 @@ fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<File> {
 /// Atomically replaces a private file with `value` as JSON, followed by a checksum (see
 /// [`add_checksum`]).
 pub fn replace_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    replace(path, &add_checksum(&serde_json::to_vec_pretty(value)?), PRIVATE_MODE)
+    replace_with_checksum(path, &serde_json::to_vec_pretty(value)?).map(drop)
+}
+
+/// Atomically replaces a private file with `json` and its checksum. Returns the file's size.
+pub fn replace_with_checksum(path: &Path, json: &[u8]) -> io::Result<usize> {
+    let content = add_checksum(json);
+    replace(path, &content, PRIVATE_MODE)?;
+    Ok(content.len())
 }
 
 /// Like [`replace_json`], but without fsync, for a file that need not survive a reboot.

@@ -13,6 +13,7 @@ mod locks;
 pub mod lookup;
 pub mod machine;
 pub mod merge_join;
+pub mod paced_file;
 pub mod panics;
 pub mod pending_tasks;
 pub mod rate_limit;

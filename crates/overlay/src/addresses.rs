@@ -28,7 +28,8 @@ use weft_config::Config;
 use weft_health::{MAX_SETTLING_PERIOD, PEER_GRACE_PERIOD};
 use weft_host::active_since::ActiveSince;
 use weft_host::merge_join::merge_join;
-use weft_host::{aligned_timer, files, lock, machine};
+use weft_host::paced_file::PacedFile;
+use weft_host::{aligned_timer, files, lock};
 use weft_ipam::ledger::Ledger;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{MeshView, PeerNet};
@@ -38,7 +39,7 @@ use weft_proto::api::MemberStatus;
 use weft_proto::id::NodeId;
 use weft_proto::names::virtual_address;
 
-use crate::peers::save_cooldown;
+use crate::peers::MIN_SAVE_INTERVAL;
 
 /// Name of the file in `STATE_DIR` that stores the last known addresses of all members.
 const OVERLAY_FILE: &str = "overlay.json";
@@ -210,6 +211,15 @@ impl OverlayAddresses {
 /// Keeps the table of the members' addresses up to date and notifies the policy engine, if any, of
 /// changes. Never returns.
 pub(crate) async fn follow(addresses: Arc<OverlayAddresses>, policy: Option<EngineHandle>) {
+    let file = PacedFile::new(MIN_SAVE_INTERVAL, Duration::MAX);
+    tokio::join!(update_table(&addresses, policy, &file), file.clone().run());
+}
+
+async fn update_table(
+    addresses: &Arc<OverlayAddresses>,
+    policy: Option<EngineHandle>,
+    file: &PacedFile,
+) {
     let path: Arc<Path> = addresses.config.state_dir.join(OVERLAY_FILE).into();
     let notify = |overlay| {
         if let Some(engine) = &policy {
@@ -220,7 +230,7 @@ pub(crate) async fn follow(addresses: Arc<OverlayAddresses>, policy: Option<Engi
     let mut notified = lock(&addresses.table).addresses(|_, _| true);
     notify(notified.clone());
     let mut seen: Option<(Arc<Ledger>, Arc<MeshView>)> = None;
-    let (mut dirty, mut write_at) = (false, Instant::now());
+    let mut dirty = false;
     loop {
         aligned_timer::wait(ADDRESS_POLL_INTERVAL).await;
         let (ledger, view) = (addresses.consensus.ledger(), addresses.mesh.view());
@@ -252,20 +262,15 @@ pub(crate) async fn follow(addresses: Arc<OverlayAddresses>, policy: Option<Engi
             }
             seen = Some((ledger, view));
         }
-        if dirty && Instant::now() >= write_at {
-            let table = lock(&addresses.table).clone();
-            write_at = Instant::now() + save_cooldown(table.nodes.len());
-            dirty = !store(&path, table).await;
+        if std::mem::take(&mut dirty) {
+            let (addresses, path) = (addresses.clone(), path.clone());
+            // The writer of the peer cache reports a full disk.
+            file.schedule(move || {
+                let table = lock(&addresses.table).clone();
+                files::replace_with_checksum(&path, &serde_json::to_vec_pretty(&table)?)
+            });
         }
     }
-}
-
-/// Writes the table of the members' addresses to disk on a blocking thread, because the disk may be
-/// slow. Returns false on failure; a full disk is reported by the writer of the peer address cache.
-async fn store(path: &Arc<Path>, table: OverlayTable) -> bool {
-    let path = Arc::clone(path);
-    let stored = machine::blocking(move || files::replace_json(&path, &table)).await;
-    stored.is_ok_and(|stored| stored.is_ok())
 }
 
 /// Returns the address that represents this node in the tunnels, if it is behind NAT.

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
+use weft_host::files;
 use weft_host::merge_join::merge_join;
-use weft_host::{files, rate_limit};
 use weft_ipam::ledger::Ledger;
 use weft_kube::contacts::contact;
 use weft_mesh::net::{Liveness, Member, MeshView};
@@ -160,9 +160,9 @@ impl PeerCache {
         known.into_iter().take(limit).map(|ip| contact(*ip, port)).collect()
     }
 
-    /// Writes the cache to disk.
-    pub fn store(&self) -> io::Result<()> {
-        files::replace_json(&self.path, &self.known)
+    /// Writes the cache to disk, and returns the file's size.
+    pub fn store(&self) -> io::Result<usize> {
+        files::replace_with_checksum(&self.path, &serde_json::to_vec_pretty(&self.known)?)
     }
 }
 
@@ -172,13 +172,6 @@ impl PeerCache {
     pub(crate) fn in_memory(known: impl IntoIterator<Item = (NodeId, Vec<IpAddr>)>) -> Self {
         Self { path: PathBuf::new(), known: known.into_iter().collect(), not_in_view: Vec::new() }
     }
-}
-
-/// Returns the cooldown after writing a file that has one entry for each of `members` members.
-pub(crate) fn save_cooldown(members: usize) -> Duration {
-    // An address of each family, plus the JSON overhead.
-    const BYTES_PER_MEMBER: usize = 200;
-    rate_limit::write_cooldown(members.saturating_mul(BYTES_PER_MEMBER)).max(MIN_SAVE_INTERVAL)
 }
 
 #[cfg(test)]
@@ -334,16 +327,5 @@ mod tests {
         };
         view.members.extend((0..10_000).map(ghost));
         assert_eq!(departed(&view, &ledger).len(), view.members.len() - 2, "all but the members");
-    }
-
-    #[test]
-    fn member_files_are_written_at_a_bounded_rate() {
-        // An address of each family, plus the JSON overhead.
-        const BYTES_PER_MEMBER: f64 = 200.0;
-        for members in [1_u32, 100, 1000, 10_000] {
-            let rate = f64::from(members) * BYTES_PER_MEMBER
-                / save_cooldown(members as usize).as_secs_f64();
-            assert!(rate <= 10_000.0, "{rate} bytes a second with {members} members");
-        }
     }
 }

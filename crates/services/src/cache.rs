@@ -7,9 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
-use weft_host::rate_limit::write_cooldown;
-use weft_host::{files, lock, machine};
+use weft_host::paced_file::PacedFile;
+use weft_host::{files, lock};
 use weft_kube::protected::Protected;
 use weft_proto::api::{Condition, Health, Reason};
 
@@ -22,7 +21,6 @@ const FORMAT_VERSION: u32 = 1;
 /// The shortest and longest time between two writes. In between, it grows with the file's size.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_WRITE_INTERVAL: Duration = Duration::from_secs(300);
-const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
 struct Contents<Service> {
@@ -53,65 +51,28 @@ pub(crate) fn load(
     Some((table, contents.refused))
 }
 
-/// Writes the table whenever its revision has changed.
+/// Writes the table after it has changed.
+#[derive(Clone)]
 pub(crate) struct CacheWriter {
     path: PathBuf,
     table: Arc<Mutex<Table>>,
-    revision: watch::Receiver<u64>,
-    /// The revision on disk, or `None` after [`Self::close`]. It is locked during a write.
-    write_lock: Mutex<Option<u64>>,
-    /// The error of the latest write, if it failed.
-    error: Mutex<Option<io::Error>>,
+    pub file: Arc<PacedFile>,
 }
 
 impl CacheWriter {
-    pub(crate) fn new(
-        state_dir: &Path,
-        table: Arc<Mutex<Table>>,
-        revision: watch::Receiver<u64>,
-    ) -> Self {
-        Self {
-            path: state_dir.join(FILE),
-            table,
-            revision,
-            write_lock: Mutex::new(Some(0)),
-            error: Mutex::default(),
-        }
+    pub(crate) fn new(state_dir: &Path, table: Arc<Mutex<Table>>) -> Self {
+        let file = PacedFile::new(MIN_WRITE_INTERVAL, MAX_WRITE_INTERVAL);
+        Self { path: state_dir.join(FILE), table, file }
     }
 
-    pub(crate) async fn run(self: Arc<Self>) {
-        let mut revision = self.revision.clone();
-        while revision.changed().await.is_ok() {
-            let writer = self.clone();
-            let pause = match machine::blocking(move || writer.flush()).await {
-                Ok(Some(bytes)) => {
-                    write_cooldown(bytes).clamp(MIN_WRITE_INTERVAL, MAX_WRITE_INTERVAL)
-                }
-                _ => {
-                    revision.mark_changed();
-                    WRITE_RETRY_DELAY
-                }
-            };
-            tokio::time::sleep(pause).await;
-        }
-    }
-
-    /// Writes any pending change. Returns the number of bytes written, or `None` on failure.
-    pub(crate) fn flush(&self) -> Option<usize> {
-        let mut written = lock(&self.write_lock);
-        let revision = *self.revision.borrow();
-        if written.is_none_or(|written| written == revision) {
-            return Some(0);
-        }
-        let result = self.write().inspect(|_| *written = Some(revision));
-        let bytes = result.as_ref().ok().copied();
-        *lock(&self.error) = result.err();
-        bytes
+    pub(crate) fn mark_dirty(&self) {
+        let (path, table) = (self.path.clone(), self.table.clone());
+        self.file.schedule(move || write(&path, &table));
     }
 
     /// Returns a condition while the file is outdated because it cannot be written.
     pub(crate) fn condition(&self) -> Option<Condition> {
-        let error = lock(&self.error).as_ref()?.to_string();
+        let error = self.file.error()?;
         Some(Condition::new(
             Health::Degraded,
             Reason::ServiceCacheUnwritable,
@@ -120,20 +81,14 @@ impl CacheWriter {
              while the API server is down",
         ))
     }
+}
 
-    fn write(&self) -> io::Result<usize> {
-        let table = lock(&self.table);
-        let (settings, services) = table.snapshot();
-        let (holders, refused) = (table.holders(), table.refused_frontends().collect());
-        drop(table);
-        let services: Vec<&CompiledService> = services.iter().map(Arc::as_ref).collect();
-        let contents = Contents { version: FORMAT_VERSION, settings, services, holders, refused };
-        files::replace_json(&self.path, &contents)?;
-        Ok(std::fs::metadata(&self.path)?.len() as usize)
-    }
-
-    /// Waits for a write in progress, and prevents further ones.
-    pub(crate) fn close(&self) {
-        *lock(&self.write_lock) = None;
-    }
+fn write(path: &Path, table: &Mutex<Table>) -> io::Result<usize> {
+    let table = lock(table);
+    let (settings, services) = table.snapshot();
+    let (holders, refused) = (table.holders(), table.refused_frontends().collect());
+    drop(table);
+    let services: Vec<&CompiledService> = services.iter().map(Arc::as_ref).collect();
+    let contents = Contents { version: FORMAT_VERSION, settings, services, holders, refused };
+    files::replace_with_checksum(path, &serde_json::to_vec_pretty(&contents)?)
 }

@@ -19,6 +19,7 @@ use weft_netlink::socket::NetlinkError;
 use weft_nftables::managed::TRANSACTION_ELEMENTS;
 use weft_nftables::verify::{Activity, Damage};
 
+use crate::cache::CacheWriter;
 use crate::compile::LocalNode;
 use crate::connections::Connections;
 use crate::model::{CompiledService, Frontend};
@@ -73,6 +74,7 @@ pub(crate) struct Engine {
     /// The protected frontends that the rules of the previous run are known to lack.
     previously_refused: BTreeSet<Frontend>,
     published: Published,
+    cache: CacheWriter,
     store: Store,
     kube_proxy_node_ports: Option<NodePortSettings>,
     writer: TableWriter,
@@ -90,6 +92,7 @@ impl Engine {
         node: LocalNode,
         protected: watch::Receiver<Arc<Protected>>,
         published: Published,
+        cache: CacheWriter,
         fast_path: Arc<dyn Bypass>,
         sweeper: Sweeper,
     ) -> Result<Self, NetlinkError> {
@@ -105,6 +108,7 @@ impl Engine {
             writer,
             cleaner: Cleaner::spawn(published.table.clone(), fast_path, sweeper)?,
             published,
+            cache,
             kernel: if is_installed {
                 KernelState::Adopted
             } else {
@@ -175,7 +179,17 @@ impl Engine {
         }
         self.flush(&mut delta);
         self.replace_harmful_rules();
-        self.published.revision.send_modify(|revision| *revision += u64::from(*revision > 0));
+        if *self.published.revision.borrow() > 0 {
+            self.publish_revision();
+        } else {
+            // Wake the health servers without marking the table as synced.
+            self.published.revision.send_replace(0);
+        }
+    }
+
+    fn publish_revision(&self) {
+        self.published.revision.send_modify(|revision| *revision += 1);
+        self.cache.mark_dirty();
     }
 
     /// Rebuilds the rules of the previous run from the cache file if they may intercept a protected
@@ -236,7 +250,7 @@ impl Engine {
         if needs_rebuild {
             self.rebuild();
         }
-        self.published.revision.send_modify(|revision| *revision += 1);
+        self.publish_revision();
         let mut report = lock(&self.published.report);
         report.is_synced = true;
         if self.kernel == KernelState::Current {

@@ -59,7 +59,7 @@ pub struct ServiceProxyInputs {
 /// The running service proxy.
 pub struct ServiceProxy {
     state: Published,
-    cache: Arc<CacheWriter>,
+    cache: CacheWriter,
     fast_path: Arc<dyn Bypass>,
     /// False once kube-proxy has taken over.
     is_active: AtomicBool,
@@ -89,11 +89,10 @@ impl ServiceProxy {
             return Ok(None);
         }
         let state = Published::default();
-        let cache =
-            CacheWriter::new(&config.state_dir, state.table.clone(), state.revision.subscribe());
+        let cache = CacheWriter::new(&config.state_dir, state.table.clone());
         let proxy = Arc::new(Self {
             state: state.clone(),
-            cache: Arc::new(cache),
+            cache: cache.clone(),
             fast_path: fast_path.clone(),
             is_active: AtomicBool::new(true),
             listing_permit: Arc::new(Semaphore::new(1)),
@@ -104,7 +103,7 @@ impl ServiceProxy {
             ..LocalNode::default()
         };
         let engine =
-            Engine::open(config.clone(), node, protected, state.clone(), fast_path, sweeper);
+            Engine::open(config.clone(), node, protected, state.clone(), cache, fast_path, sweeper);
         let (inputs, mut exited) = spawn_engine(engine.context("cannot start the service proxy")?)?;
         let monitor = KubeProxyMonitor::open(config.clone(), state.clone(), inputs.clone())?;
         let (members, this) = (consensus.clone(), proxy.clone());
@@ -118,7 +117,7 @@ impl ServiceProxy {
                 () = monitor.run_until_handover() => {}
                 () = watches::run(api, services, &config.node_name, inputs) => return,
                 () = health::serve_node_ports(state) => return,
-                () = this.cache.clone().run() => return,
+                () = this.cache.file.clone().run() => return,
                 () = publish_problems(&events, problems, service_reference) => return,
                 _ = &mut exited => return,
             }
@@ -136,7 +135,7 @@ impl ServiceProxy {
 
     /// Removes the rules and frees the table. The engine must have exited.
     fn hand_over(&self, config: &Config) -> Result<()> {
-        self.cache.close();
+        self.cache.file.close();
         remove(config)?;
         self.is_active.store(false, Ordering::Relaxed);
         drop(std::mem::take(&mut *lock(&self.state.table)));
@@ -163,8 +162,9 @@ impl ServiceProxy {
 
     /// Writes pending changes to the cache file before the agent exits.
     pub fn flush_cache(&self) {
-        self.cache.flush();
-        if let Some(condition) = self.cache.condition() {
+        if self.cache.file.flush().is_err()
+            && let Some(condition) = self.cache.condition()
+        {
             tracing::warn!("{}", condition.message);
         }
     }

@@ -92,7 +92,7 @@ impl KernelSync {
                     next_write = Instant::now() + MIN_SAVE_INTERVAL;
                     let peer_cache = self.peer_cache.clone();
                     unwritten =
-                        !matches!(machine::blocking(move || peer_cache.store()).await, Ok(Ok(())));
+                        !matches!(machine::blocking(move || peer_cache.store()).await, Ok(Ok(_)));
                 }
             }
             tokio::select! {

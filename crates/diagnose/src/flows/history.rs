@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use weft_cluster::leases::{BackendError, IpamService};
 use weft_config::Config;
+use weft_host::paced_file::PacedFile;
 use weft_host::{files, lock, machine};
 use weft_netlink::socket::NetlinkError;
 use weft_policy::engine::EngineHandle;
@@ -18,6 +19,8 @@ use weft_workloads::identity::Identity;
 
 /// The name of the file in `STATE_DIR`.
 const FILE: &str = "flow-history.json";
+/// The shortest time between two writes of the file.
+const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval between attempts to get the labels of a new pod.
 const LABEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -30,7 +33,7 @@ pub(crate) struct Recorded {
 }
 
 pub(crate) struct LocalHistory {
-    pub recorded: Mutex<Recorded>,
+    pub recorded: Arc<Mutex<Recorded>>,
     pub policy: EngineHandle,
     /// Makes the recorder update the history now.
     pub update_requested: Notify,
@@ -39,8 +42,8 @@ pub(crate) struct LocalHistory {
     ipam: Arc<IpamService>,
     /// Keeps an older list of pods from replacing a newer one.
     directory_update: tokio::sync::Mutex<()>,
-    /// Locked while the file is written.
-    path: Mutex<PathBuf>,
+    pub file: Arc<PacedFile>,
+    path: PathBuf,
 }
 
 impl LocalHistory {
@@ -48,13 +51,14 @@ impl LocalHistory {
         let path = config.state_dir.join(FILE);
         let recorded = files::read_json_or_none(&path, "the flow history starts again");
         Self {
-            recorded: Mutex::new(recorded.unwrap_or_default()),
+            recorded: Arc::new(Mutex::new(recorded.unwrap_or_default())),
             policy,
             update_requested: Notify::new(),
             updated_at: watch::Sender::default(),
             ipam,
             directory_update: tokio::sync::Mutex::default(),
-            path: Mutex::new(path),
+            file: PacedFile::new(SAVE_INTERVAL, SAVE_INTERVAL),
+            path,
         }
     }
 
@@ -66,12 +70,18 @@ impl LocalHistory {
         self.policy.report().status.enforced.then_some(()).ok_or_else(not_ready)
     }
 
-    /// Writes the file. This function blocks.
-    pub(crate) fn save(&self) -> Result<(), String> {
-        let path = lock(&self.path);
-        let json = serde_json::to_vec(&*lock(&self.recorded)).map_err(|it| it.to_string())?;
-        files::replace(&path, &files::add_checksum(&json), 0o600)
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))
+    /// Schedules a write of the file.
+    pub(crate) fn mark_dirty(&self) {
+        let (path, recorded) = (self.path.clone(), self.recorded.clone());
+        self.file.schedule(move || {
+            let json = serde_json::to_vec(&*lock(&recorded))?;
+            files::replace_with_checksum(&path, &json)
+        });
+    }
+
+    /// Describes the error of the latest write, if it failed.
+    pub(crate) fn save_error(&self) -> Option<String> {
+        Some(format!("cannot write {}: {}", self.path.display(), self.file.error()?))
     }
 
     /// Waits until the history has all flows that are older than `max_age`.

@@ -147,7 +147,11 @@ impl WebUi {
 
     /// Writes the flow history to disk before the agent exits.
     pub fn save_history(&self) {
-        if let Some(Err(why)) = self.history.as_deref().map(LocalHistory::save) {
+        let Some(history) = &self.history else { return };
+        history.mark_dirty();
+        if history.file.flush().is_err()
+            && let Some(why) = history.save_error()
+        {
             tracing::warn!("{why}");
         }
     }
@@ -174,7 +178,11 @@ impl WebUi {
         queries::serve(&self);
         let record = async {
             if let Some(local) = &self.history {
-                tokio::join!(Box::pin(recorder::run(&self, local)), local.follow_pods());
+                tokio::join!(
+                    Box::pin(recorder::run(&self, local)),
+                    local.follow_pods(),
+                    local.file.clone().run()
+                );
             }
         };
         tokio::join!(rounds::run(&self), self.expire_caches(), record);

@@ -22,8 +22,7 @@ use crate::flows::history::LocalHistory;
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum pause between two updates, however many clients ask for one.
 const UPDATE_COOLDOWN: Duration = Duration::from_millis(500);
-/// The time between two writes of the file if there are new flows, and if there are none.
-const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(300);
+/// The time between two writes of the file if there are no new flows.
 const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Older denials are in the history already, and their pods may have left the directories.
 const MAX_DENIAL_AGE_S: u64 = 120;
@@ -36,7 +35,7 @@ pub(super) async fn run(ui: &WebUi, local: &Arc<LocalHistory>) {
     while ui.consensus.ledger().ranges().is_empty() {
         tokio::time::sleep(UPDATE_COOLDOWN).await;
     }
-    let (tables, mut saved_at, mut save_error) = (Arc::default(), Instant::now(), None);
+    let (tables, mut saved_at) = (Arc::default(), Instant::now());
     loop {
         let start = Instant::now();
         let error = update(ui, local, &tables).await.err();
@@ -45,14 +44,12 @@ pub(super) async fn run(ui: &WebUi, local: &Arc<LocalHistory>) {
         }
         local.updated_at.send_replace(Some(start));
 
-        let is_urgent = save_error.is_some() || lock(&local.recorded).history.has_new_flows;
-        if saved_at.elapsed() >= if is_urgent { MIN_SAVE_INTERVAL } else { MAX_SAVE_INTERVAL } {
-            lock(&local.recorded).history.has_new_flows = false;
-            let local = local.clone();
-            save_error = machine::blocking(move || local.save()).await.ok().and_then(Result::err);
+        let has_new_flows = std::mem::take(&mut lock(&local.recorded).history.has_new_flows);
+        if has_new_flows || saved_at.elapsed() >= MAX_SAVE_INTERVAL {
+            local.mark_dirty();
             saved_at = Instant::now();
         }
-        let condition = error.or(save_error.clone()).map(|why| {
+        let condition = error.or_else(|| local.save_error()).map(|why| {
             Condition::new(
                 Health::Degraded,
                 Reason::FlowHistoryFailed,

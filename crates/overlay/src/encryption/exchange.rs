@@ -10,6 +10,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
-use weft_host::rate_limit::write_cooldown;
+use weft_host::paced_file::PacedFile;
 use weft_host::{lock, machine};
 use weft_mesh::Identity;
 use weft_mesh::identity::node_id;
@@ -303,32 +304,34 @@ impl KeyExchange {
         }
     }
 
-    async fn write(&self) {
-        let (mut written, mut failed, mut interval) = (0, false, MIN_WRITE_INTERVAL);
-        loop {
-            sleep(std::mem::replace(&mut interval, MIN_WRITE_INTERVAL)).await;
-            let latest = *self.generation.borrow();
-            if latest == written {
-                continue;
-            }
-            let store = lock(&self.store).clone();
-            let stored = machine::blocking(move || store.save()).await;
-            match stored.unwrap_or_else(|e| Err(io::Error::other(e))) {
-                Ok(bytes) => {
-                    (written, failed) = (latest, false);
-                    interval = write_cooldown(bytes).max(MIN_WRITE_INTERVAL);
-                }
-                Err(e) => {
-                    if !std::mem::replace(&mut failed, true) {
-                        tracing::warn!(
-                            "cannot write {KEYS_FILE} to STATE_DIR: {e}; until this is fixed, \
-                             after a restart this node cannot encrypt before it has received the \
-                             other nodes' keys"
-                        );
-                    }
-                }
-            }
+    async fn write(self: &Arc<Self>) {
+        let (file, mut generation) =
+            (PacedFile::new(MIN_WRITE_INTERVAL, Duration::MAX), self.watch());
+        if *generation.borrow() > 0 {
+            generation.mark_changed();
         }
+        let is_failing = Arc::new(AtomicBool::new(false));
+        let schedule_writes = async {
+            while generation.changed().await.is_ok() {
+                let (this, is_failing) = (self.clone(), is_failing.clone());
+                file.schedule(move || this.save_keys(&is_failing));
+            }
+        };
+        tokio::join!(schedule_writes, file.clone().run());
+    }
+
+    /// Writes the key store, and logs the first of consecutive errors.
+    fn save_keys(&self, is_failing: &AtomicBool) -> io::Result<usize> {
+        let store = lock(&self.store).clone();
+        let result = store.save();
+        let was_failing = is_failing.swap(result.is_err(), Ordering::Relaxed);
+        if let (Err(error), false) = (&result, was_failing) {
+            tracing::warn!(
+                "cannot write {KEYS_FILE} to STATE_DIR: {error}; until this is fixed, after a \
+                 restart this node cannot encrypt before it has received the other nodes' keys"
+            );
+        }
+        result
     }
 }
 

@@ -47,9 +47,7 @@ impl KeyStore {
     pub(crate) fn save(&self) -> io::Result<usize> {
         let known: Vec<&TunnelKey> = self.known.values().collect();
         // Compact JSON: with one line per number, the file would be four times as large.
-        let text = files::add_checksum(&serde_json::to_vec(&known)?);
-        files::replace(&self.path, &text, files::PRIVATE_MODE)?;
-        Ok(text.len())
+        files::replace_with_checksum(&self.path, &serde_json::to_vec(&known)?)
     }
 
     /// Returns true if `statement` (a node's signed WireGuard key) is newer than the stored one. A

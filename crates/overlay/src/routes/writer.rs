@@ -1,12 +1,12 @@
 //! The task that writes the route table. It follows the ledger, the mesh and the detours.
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
@@ -15,7 +15,7 @@ use weft_dataplane::intent::Routes;
 use weft_dataplane::wireguard::WireGuardHandle;
 use weft_health::Conditions;
 use weft_health::disk_space::state_dir_unwritable;
-use weft_host::machine::{self, spawn_in};
+use weft_host::paced_file::PacedFile;
 use weft_ipam::ledger::Ledger;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{MeshView, PeerNet};
@@ -26,7 +26,7 @@ use weft_proto::ledger::format_ranges;
 use super::RouteTable;
 use super::detours::Detours;
 use super::tunnel_wait::TunnelWait;
-use crate::peers::{PEERS_FILE, PeerCache, departed, save_cooldown};
+use crate::peers::{MIN_SAVE_INTERVAL, PEERS_FILE, PeerCache, departed};
 
 /// Minimum interval between two reads of the mesh view. In a large cluster some member record
 /// changes all the time, and few of these changes matter here.
@@ -52,13 +52,23 @@ pub(crate) struct RouteWriter {
 
 /// Watches the ledger, the members and the detours forever. A change in any of them may affect the
 /// lease table, the peer cache and the routes.
-pub(crate) async fn run(writer: RouteWriter, mut detours: watch::Receiver<Detours>) {
+pub(crate) async fn run(writer: RouteWriter, detours: watch::Receiver<Detours>) {
+    let peers_file = PacedFile::new(MIN_SAVE_INTERVAL, Duration::MAX);
+    tokio::select! {
+        () = follow(writer, detours, &peers_file) => {}
+        () = peers_file.clone().run() => {}
+    }
+}
+
+async fn follow(
+    writer: RouteWriter,
+    mut detours: watch::Receiver<Detours>,
+    peers_file: &PacedFile,
+) {
     let mut ledgers = writer.consensus.subscribe();
     let mut views = writer.mesh.watch();
     let mut follower = Follower::new(&writer);
-    let (mut read_view_at, mut write_at) = (Instant::now(), Instant::now());
-    // The peer cache is saved in its own task, so that a slow disk does not delay routes.
-    let mut saves = JoinSet::new();
+    let mut read_view_at = Instant::now();
     let mut tunnel_poll = tokio::time::interval(TUNNEL_POLL_INTERVAL);
     tunnel_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -76,24 +86,16 @@ pub(crate) async fn run(writer: RouteWriter, mut detours: watch::Receiver<Detour
             if std::mem::take(&mut follower.stale) {
                 follower.update_peers(&ledger);
             }
-            if follower.unsaved && saves.is_empty() && Instant::now() >= write_at {
-                write_at = Instant::now() + save_cooldown(ledger.members().count());
-                follower.unsaved = false;
-                let (config, conditions) =
-                    (Arc::clone(&writer.config), Arc::clone(&writer.conditions));
-                spawn_in(
-                    &mut saves,
-                    save_peer_cache(config, conditions, follower.peer_cache.clone()),
-                );
+            if std::mem::take(&mut follower.unsaved) {
+                let (config, conditions) = (writer.config.clone(), writer.conditions.clone());
+                let cache = follower.peer_cache.clone();
+                peers_file.schedule(move || save_peer_cache(&config, &conditions, &cache));
             }
         }
-        let is_save_pending = follower.unsaved && saves.is_empty();
         tokio::select! {
             changed = ledgers.changed() => if changed.is_err() { return },
             changed = next_view(&mut views, read_view_at) => if !changed { return },
             Ok(()) = detours.changed() => follower.update_detours(detours.borrow().clone()),
-            Some(saved) = saves.join_next() => follower.unsaved |= !saved.unwrap_or(false),
-            () = tokio::time::sleep_until(write_at.into()), if is_save_pending => {}
             _ = tunnel_poll.tick(), if follower.tunnel_wait.is_waiting() => {
                 if follower.poll_tunnels() {
                     follower.publish();
@@ -248,15 +250,12 @@ async fn next_view<T>(views: &mut watch::Receiver<T>, not_before: Instant) -> bo
 
 /// Saves the peer cache on a blocking thread, because the disk may be slow. Returns true on
 /// success.
-async fn save_peer_cache(
-    config: Arc<Config>,
-    conditions: Arc<Conditions>,
-    cache: PeerCache,
-) -> bool {
-    let stored = match machine::blocking(move || cache.store()).await {
-        Ok(stored) => stored.map_err(|e| e.to_string()),
-        Err(e) => Err(e.to_string()),
-    };
+fn save_peer_cache(
+    config: &Config,
+    conditions: &Conditions,
+    cache: &PeerCache,
+) -> io::Result<usize> {
+    let stored = cache.store();
     // Key the condition by the file name, because the periodic check of the whole directory may
     // find nothing wrong and would clear it.
     let dir = config.state_dir.display();
@@ -265,7 +264,7 @@ async fn save_peer_cache(
         state_dir_unwritable(&format!("{dir}: {e}"), &remedy)
     });
     conditions.set_for(PEERS_FILE, Reason::StateDirUnwritable, condition);
-    stored.is_ok()
+    stored
 }
 
 /// Returns a condition if `IPALLOC_RANGE` differs from the cluster's ranges. The operator has

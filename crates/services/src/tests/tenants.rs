@@ -116,8 +116,10 @@ fn an_older_service_cannot_take_an_external_ip_even_across_a_restart() {
         table.update(name, Some(Arc::new(service)), &mut Delta::default());
         assert_eq!(table.owner(to).unwrap().service.name, "shop/web");
     }
-    let (directory, (_sender, revision)) = (TempDir::new(), tokio::sync::watch::channel(1));
-    CacheWriter::new(&directory, Arc::new(table.into()), revision).flush().unwrap();
+    let directory = TempDir::new();
+    let writer = CacheWriter::new(&directory, Arc::new(table.into()));
+    writer.mark_dirty();
+    writer.file.flush().unwrap();
     let (restored, _) = cache::load(&directory, Arc::default()).unwrap();
     assert_eq!(restored.owner(to).unwrap().service.name, "shop/web");
 }
