@@ -29,6 +29,7 @@ use weft_kube::services::ServiceCatalog;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_multicast::{Multicast, MulticastInputs};
+use weft_overlay::liveness::Liveness;
 use weft_overlay::query::MeshAgent;
 use weft_overlay::underlay::{AddressTracker, RegainedAddress};
 use weft_overlay::wireguard::Encryption;
@@ -134,7 +135,9 @@ pub(crate) async fn wire(
     };
     let pods = Pods::new(inputs, &mut tasks);
 
+    let liveness = Liveness::default();
     let inputs = MulticastInputs {
+        node_states: liveness.subscribe(),
         config: config.clone(),
         events: kubernetes.as_ref().map(|context| context.events.clone()),
         mesh: mesh.clone(),
@@ -162,6 +165,7 @@ pub(crate) async fn wire(
         regained_address: kubernetes.clone().map(|context| -> RegainedAddress {
             Box::new(move |used, present| context.regained_address(used, present))
         }),
+        liveness: liveness.clone(),
         is_migrating: previous_cni.is_some(),
         publish_routes: Box::new({
             let multicast = multicast.clone();
@@ -201,6 +205,7 @@ pub(crate) async fn wire(
         addresses: overlay.addresses.clone(),
         dataplane: dataplane.clone(),
         protected: protected.subscribe(),
+        liveness,
         report_leftovers: Box::new({
             let conditions = conditions.clone();
             move |condition| conditions.set(Reason::LoadBalancerOff, condition)

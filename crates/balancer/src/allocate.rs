@@ -8,7 +8,7 @@ use weft_host::text::join_first;
 use weft_kube::protected::SYSTEM_NAMESPACE;
 use weft_proto::Family;
 
-use crate::cluster::Liveness;
+use crate::cluster::AgentState;
 use crate::objects::{assigned_condition, oldest_first};
 use crate::plan::Context;
 use crate::resources::Pool;
@@ -315,7 +315,7 @@ impl<'a> Allocator<'a> {
             .map(|endpoint| &*endpoint.node)
             .collect();
         let nodes = self.context.cluster.members.iter().filter(|(name, it)| {
-            it.liveness != Liveness::Down && (hosts.is_empty() || hosts.contains(name.as_str()))
+            it.agent != AgentState::Down && (hosts.is_empty() || hosts.contains(name.as_str()))
         });
         let addresses = nodes
             .filter_map(|(_, it)| it.underlay.iter().copied().find(|it| Family::of(*it) == family));

@@ -13,6 +13,7 @@ use weft_kube::protected::Protected;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_overlay::addresses::OverlayAddresses;
+use weft_overlay::liveness::Liveness;
 use weft_proto::id::NodeId;
 use weft_proto::names::fnv64;
 
@@ -21,7 +22,7 @@ pub(crate) const SETTLING_PERIOD: Duration = Duration::from_secs(20);
 
 /// The state of a member's agent, as the mesh sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Liveness {
+pub(crate) enum AgentState {
     #[default]
     Up,
     Down,
@@ -33,7 +34,7 @@ pub(crate) enum Liveness {
 pub(crate) struct Member {
     pub underlay: Vec<IpAddr>,
     pub overlay: Vec<IpAddr>,
-    pub liveness: Liveness,
+    pub agent: AgentState,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,7 +58,7 @@ pub(crate) struct ClusterView {
 impl ClusterView {
     /// Returns true if this node has lost contact with most members.
     pub(crate) fn is_in_minority(&self) -> bool {
-        2 * self.members.values().filter(|it| it.liveness == Liveness::Down).count()
+        2 * self.members.values().filter(|it| it.agent == AgentState::Down).count()
             > self.members.len()
     }
 
@@ -77,20 +78,26 @@ pub(crate) struct ClusterObserver {
     pub consensus: ConsensusHandle,
     pub addresses: Arc<OverlayAddresses>,
     pub dataplane: DataplaneHandle,
+    pub liveness: Liveness,
     pub protected: watch::Receiver<Arc<Protected>>,
     /// Whether each member is alive, and since when.
     pub transitions: BTreeMap<NodeId, (bool, Instant)>,
 }
 
 impl ClusterObserver {
-    /// Returns the names of the nodes whose agent does not respond.
-    pub(crate) fn suspects(&self) -> BTreeSet<String> {
-        let (ledger, view) = (self.consensus.ledger(), self.mesh.view());
-        ledger
-            .members()
-            .filter(|(node, _)| !view.is_alive(*node))
-            .map(|(_, it)| it.name.clone())
-            .collect()
+    /// Returns the names of the nodes whose kernel has answered a probe.
+    pub(crate) fn answering_nodes(&self) -> BTreeSet<String> {
+        let (ledger, nodes) = (self.consensus.ledger(), self.liveness.answering_nodes());
+        nodes.into_iter().filter_map(|node| Some(ledger.member(node)?.name.clone())).collect()
+    }
+
+    /// Takes the [`Self::answering_nodes`] of the agent's previous run.
+    pub(crate) fn assume_answered(&self, names: &BTreeSet<String>) {
+        for (node, _) in
+            self.consensus.ledger().members().filter(|(_, info)| names.contains(&info.name))
+        {
+            self.liveness.assume_answered(node);
+        }
     }
 
     /// Returns `None` until this node has joined a cluster.
@@ -98,6 +105,7 @@ impl ClusterObserver {
         let (ledger, view) = (self.consensus.ledger(), self.mesh.view());
         ledger.member(self.mesh.me())?;
         let (previous, mut members) = (std::mem::take(&mut self.transitions), BTreeMap::new());
+        let (states, mut failed) = (self.liveness.subscribe().borrow().clone(), BTreeSet::new());
         for (node, info) in ledger.members() {
             let is_alive = view.is_alive(node);
             let since = previous
@@ -105,17 +113,22 @@ impl ClusterObserver {
                 .filter(|(was_alive, _)| *was_alive == is_alive)
                 .map_or_else(Instant::now, |(_, at)| *at);
             self.transitions.insert(node, (is_alive, since));
-            let liveness = match is_alive {
-                _ if since.elapsed() < SETTLING_PERIOD => Liveness::Settling,
-                true => Liveness::Up,
-                false => Liveness::Down,
+            let agent = match is_alive {
+                _ if since.elapsed() < SETTLING_PERIOD => AgentState::Settling,
+                true => AgentState::Up,
+                false => AgentState::Down,
             };
             let underlay = self.addresses.underlay_of(node);
             // A reinstalled node shares its name with its previous identity for a while.
             if is_alive || !members.contains_key(&info.name) {
+                if states.get(&node).is_some_and(|state| state.has_kernel_stopped()) {
+                    failed.insert(info.name.clone());
+                } else {
+                    failed.remove(&info.name);
+                }
                 members.insert(
                     info.name.clone(),
-                    Member { underlay, overlay: self.addresses.overlay_of(node), liveness },
+                    Member { underlay, overlay: self.addresses.overlay_of(node), agent },
                 );
             }
         }
@@ -123,7 +136,7 @@ impl ClusterObserver {
             id: fnv64(&[&ledger.cluster()?.0]),
             me: self.node_name.clone(),
             members,
-            failed: BTreeSet::new(),
+            failed,
             pod_cidrs: ledger.ranges().to_vec(),
             blocks: ledger.blocks_of(self.mesh.me()).map(|it| it.prefix).collect(),
             is_leader: self.consensus.is_leader(),

@@ -26,6 +26,7 @@ use weft_layer2::{Announcer, AnnouncerConfig, NodeKey, TICK};
 use weft_mesh::MeshHandle;
 use weft_nftables::table::TableId;
 use weft_overlay::addresses::OverlayAddresses;
+use weft_overlay::liveness::Liveness;
 use weft_proto::api::Condition;
 use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus};
 
@@ -33,7 +34,6 @@ use crate::api::{watches, writer};
 use crate::cache::Cache;
 use crate::cluster::{ClusterObserver, ClusterView};
 use crate::engine::{Engine, Input, Outputs};
-use crate::failure_detector::{FailureDetector, PROBE_INTERVAL};
 use crate::guard::GuardPublisher;
 use crate::leftovers::{self, ReportLeftovers};
 use crate::nft::TABLE;
@@ -49,6 +49,7 @@ const INPUT_QUEUE_LEN: usize = 64;
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Short, because a new node drops its pods' egress connections until the engine has started.
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(300);
 const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The handles that the load balancer needs.
@@ -67,6 +68,8 @@ pub struct BalancerInputs {
     pub addresses: Arc<OverlayAddresses>,
     /// The source of the tunnel's MTU, and the writer of the egress guard.
     pub dataplane: DataplaneHandle,
+    /// Says which nodes have stopped responding.
+    pub liveness: Liveness,
     /// The addresses that no Service may take.
     pub protected: watch::Receiver<Arc<Protected>>,
     /// Receives the condition about objects that have no effect while the load balancer is off.
@@ -96,6 +99,7 @@ impl Balancer {
             ipam,
             addresses,
             dataplane,
+            liveness,
             protected,
             report_leftovers,
         } = inputs;
@@ -121,6 +125,7 @@ impl Balancer {
             consensus,
             addresses,
             dataplane,
+            liveness,
             protected,
             transitions: BTreeMap::new(),
         };
@@ -311,19 +316,22 @@ fn run_elections(mut announcer: Announcer, outputs: &Outputs, engine: &Sender<In
 }
 
 async fn follow_cluster(mut observer: ClusterObserver, outputs: &Outputs, engine: &Sender<Input>) {
-    let mut detector = None;
+    let (mut states, mut has_probed) = (observer.liveness.subscribe(), false);
     loop {
-        let next_round = tokio::time::sleep(PROBE_INTERVAL);
-        if let Some(mut cluster) = observer.observe() {
-            if !lock(&outputs.status).addresses.is_empty() {
-                let detector = detector
-                    .get_or_insert_with(|| FailureDetector::new(&lock(&outputs.probed_nodes)));
-                cluster.failed = detector.probe(&cluster, &observer.suspects()).await;
-                *lock(&outputs.probed_nodes) = detector.probed_nodes();
-            }
+        // Kubernetes takes almost a minute to notice a dead node, and the mesh knows only about agents.
+        let needs_probes = !lock(&outputs.status).addresses.is_empty();
+        if needs_probes && !has_probed {
+            observer.assume_answered(&lock(&outputs.probed_nodes));
+            has_probed = true;
+        }
+        observer.liveness.set_fast_probes(needs_probes);
+        if needs_probes {
+            *lock(&outputs.probed_nodes) = observer.answering_nodes();
+        }
+        if let Some(cluster) = observer.observe() {
             let _ = engine.send(Input::Cluster(cluster)).await;
         }
-        next_round.await;
+        let _ = tokio::time::timeout(CLUSTER_POLL_INTERVAL, states.changed()).await;
     }
 }
 

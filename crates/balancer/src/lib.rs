@@ -14,7 +14,6 @@ pub mod api_vip;
 mod cache;
 mod cluster;
 mod engine;
-mod failure_detector;
 mod guard;
 mod handle;
 mod leftovers;

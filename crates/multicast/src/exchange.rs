@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use weft_host::lock;
 use weft_host::machine::spawn_in;
 use weft_mesh::net::{BoxFuture, CallError, PeerNet, Service};
-use weft_overlay::connect::{self, Outcome};
+use weft_overlay::liveness::NodeStates;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::multicast::{MulticastAnnouncement, MulticastUpdate};
@@ -24,13 +25,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after each announcement, per node in the cluster. It limits a node to 500 per second.
 const COOLDOWN_PER_NODE: Duration = Duration::from_millis(2);
-const KERNEL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A node without an agent gets no more datagrams after this many unanswered probes.
-const MAX_LOST_PROBES: u32 = 3;
-/// Nothing listens on this TCP port, so a running kernel responds with a reset.
-const DISCARD_PORT: u16 = 9;
 
-/// Keeps one task for each other node, and replaces it when that node's agent stops or starts.
+/// Keeps one task for each running agent, and replaces it when that agent restarts.
 pub(crate) async fn run(shared: &Arc<Shared>) {
     let (mut views, me, session) = (
         shared.mesh.watch(),
@@ -41,31 +37,19 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     loop {
         let (view, ledger) = (views.borrow_and_update().clone(), shared.consensus.ledger());
         let mut outdated = std::mem::take(&mut running);
-        let nodes = view
-            .members
-            .keys()
-            .copied()
-            .filter(|it| view.is_alive(*it))
-            .chain(ledger.members().map(|(node, _)| node));
-        for node in nodes.filter(|it| *it != me) {
-            let agent_run = view
-                .members
-                .get(&node)
-                .filter(|_| view.is_alive(node))
-                .map(|it| it.record.incarnation);
-            running.entry((node, agent_run)).or_insert_with_key(|key| {
-                outdated.remove(key).unwrap_or_else(|| match agent_run {
-                    Some(_) => spawn_in(&mut tasks, announce_to(shared.clone(), node, session)),
-                    None => spawn_in(&mut tasks, probe_kernel(shared.clone(), node)),
-                })
-            });
+        let agents = view.members.iter().filter(|(node, _)| **node != me && view.is_alive(**node));
+        for (&node, member) in agents {
+            let key = (node, member.record.incarnation);
+            let start = || spawn_in(&mut tasks, announce_to(shared.clone(), node, session));
+            running.insert(key, outdated.remove(&key).unwrap_or_else(start));
         }
         for ((node, _), task) in outdated {
             task.abort();
             lock(&shared.outputs).uninformed_peers.remove(&node);
-            if ledger.member(node).is_none() && !view.is_alive(node) {
-                shared.update_peers(|it| drop((it.updates.remove(&node), it.failed.remove(&node))));
-            }
+        }
+        let is_known = |node: &NodeId| ledger.member(*node).is_some() || view.is_alive(*node);
+        if ledger.cluster().is_some() && !lock(&shared.peers).updates.keys().all(is_known) {
+            shared.update_peers(|known| known.updates.retain(|node, _| is_known(node)));
         }
         while tasks.try_join_next().is_some() {}
         if views.changed().await.is_err() {
@@ -82,7 +66,6 @@ struct Session {
 }
 
 async fn announce_to(shared: Arc<Shared>, node: NodeId, session: Session) {
-    set_failed(&shared, node, false);
     let mut latest = shared.announcement.subscribe();
     // An older agent would close the connection on a large message of an unknown kind.
     send_until_acknowledged(&shared, node, session, || None).await;
@@ -130,38 +113,18 @@ async fn send_until_acknowledged(
     lock(&shared.outputs).uninformed_peers.remove(&node);
 }
 
-/// Finds out whether a node whose agent is down still runs its pods.
-async fn probe_kernel(shared: Arc<Shared>, node: NodeId) {
-    let mut lost_probes = 0_u32;
-    loop {
-        sleep(KERNEL_PROBE_INTERVAL).await;
-        let update = lock(&shared.peers).updates.get(&node).cloned();
-        let Some(address) =
-            update.and_then(|it| it.announcement.as_ref()?.overlay.first().copied())
-        else {
-            continue;
-        };
-        let outcome = connect::try_tcp(
-            &shared.ipam.own_addresses(),
-            (address, DISCARD_PORT).into(),
-            KERNEL_PROBE_INTERVAL,
-        )
-        .await;
-        lost_probes = if matches!(outcome, Outcome::Open(_) | Outcome::Closed(_)) {
-            0
-        } else {
-            lost_probes.saturating_add(1)
-        };
-        set_failed(&shared, node, lost_probes >= MAX_LOST_PROBES);
-    }
-}
-
-fn set_failed(shared: &Shared, node: NodeId, has_failed: bool) {
-    if lock(&shared.peers).failed.contains(&node) != has_failed {
-        shared.update_peers(|it| {
-            it.failed.remove(&node);
-            it.failed.extend(has_failed.then_some(node));
-        });
+/// Tells the engine which nodes are gone. A node whose agent is merely down still runs its pods.
+pub(crate) async fn follow_liveness(shared: &Shared, mut states: watch::Receiver<NodeStates>) {
+    while states.changed().await.is_ok() {
+        let gone = states
+            .borrow()
+            .iter()
+            .filter(|(_, state)| state.is_gone())
+            .map(|(node, _)| *node)
+            .collect();
+        if lock(&shared.peers).failed != gone {
+            shared.update_peers(|known| known.failed = gone);
+        }
     }
 }
 

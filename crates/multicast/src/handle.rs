@@ -21,6 +21,7 @@ use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_netlink::thread;
 use weft_nftables::table::TableId;
+use weft_overlay::liveness::NodeStates;
 use weft_proto::api::flows::Flow;
 use weft_proto::api::multicast::{GroupStatus, MAX_LISTED_GROUPS, MulticastStatus};
 use weft_proto::api::{Condition, Health, Reason};
@@ -47,6 +48,8 @@ pub struct MulticastInputs {
     pub consensus: ConsensusHandle,
     /// The source of this node's pods.
     pub ipam: Arc<IpamService>,
+    /// Says which nodes are gone.
+    pub node_states: watch::Receiver<NodeStates>,
 }
 
 /// The handle to multicast on this node.
@@ -56,7 +59,7 @@ pub struct Multicast(Arc<Shared>);
 impl Multicast {
     /// Starts multicast if it is configured, and otherwise removes what an earlier run has left.
     pub fn start(inputs: MulticastInputs, tasks: &mut PendingTasks) -> Result<Option<Self>> {
-        let MulticastInputs { config, events, mesh, consensus, ipam } = inputs;
+        let MulticastInputs { config, events, mesh, consensus, ipam, node_states } = inputs;
         if config.multicast == MulticastDomains::Off {
             return remove(&config).map(|_| None);
         }
@@ -73,7 +76,7 @@ impl Multicast {
         });
         let receiver: Arc<dyn Service> = Arc::new(exchange::AnnouncementService(shared.clone()));
         shared.mesh.register(&[MulticastUpdate::KIND], &receiver);
-        tasks.add(run(shared.clone(), wakeup, events));
+        tasks.add(run(shared.clone(), wakeup, events, node_states));
         Ok(Some(Self(shared)))
     }
 
@@ -197,7 +200,12 @@ fn limit_condition(health: Health, message: String) -> Condition {
 }
 
 /// Runs all parts. It returns only after a failure, which makes the agent restart.
-async fn run(shared: Arc<Shared>, wakeup: UnixStream, events: Option<Emitter>) {
+async fn run(
+    shared: Arc<Shared>,
+    wakeup: UnixStream,
+    events: Option<Emitter>,
+    node_states: watch::Receiver<NodeStates>,
+) {
     let (mut leases, for_engine) = (shared.ipam.watch(), shared.clone());
     let thread = std::thread::Builder::new().name("multicast".to_owned());
     if let Err(error) = thread.spawn(move || engine::run(&for_engine, &wakeup)) {
@@ -228,6 +236,7 @@ async fn run(shared: Arc<Shared>, wakeup: UnixStream, events: Option<Emitter>) {
         () = follow_leases => {}
         () = publish_events => {}
         () = exchange::run(&shared) => {}
+        () = exchange::follow_liveness(&shared, node_states) => {}
     }
 }
 

@@ -19,7 +19,7 @@ pub mod detour;
 pub mod duplicate_identity;
 mod encryption;
 mod internal_ips;
-mod kernel_check;
+pub mod liveness;
 pub mod membership;
 pub mod monitor;
 pub mod nat;

@@ -18,7 +18,7 @@ use weft_mesh::net::{MeshView, PeerNet};
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome};
 
-use crate::kernel_check::KernelChecker;
+use crate::liveness::prober::KernelProber;
 use crate::monitor::OverlayMonitor;
 use crate::probe::driver::ProbeDriver;
 
@@ -34,7 +34,7 @@ pub struct Membership {
     pub(crate) consensus: ConsensusHandle,
     pub(crate) ledger_client: Arc<dyn LedgerClient>,
     pub(crate) probes: Arc<ProbeDriver>,
-    pub(crate) kernel_checks: Arc<KernelChecker>,
+    pub(crate) kernel_prober: Arc<KernelProber>,
     pub(crate) monitor: Arc<OverlayMonitor>,
 }
 
@@ -143,7 +143,7 @@ impl Membership {
         if !has_blocks || view.is_alive(node) || runs_under_new_identity(&view, node) {
             return Ok(());
         }
-        let why = match self.kernel_checks.kernel_answers(node).await {
+        let why = match self.kernel_prober.kernel_answers(node).await {
             Some(true) => format!(
                 "the agent of {name} is down, but its kernel answers through the tunnel: pods \
                  there would be cut off. Start its agent; or stop its pods and run `agent \

@@ -20,7 +20,7 @@ use weft_proto::settings::EncryptionMode;
 
 use crate::addresses::own_virtual_address;
 use crate::detour::DetourDriver;
-use crate::kernel_check::KernelChecker;
+use crate::liveness::Liveness;
 use crate::peer_diagnostics::{self, add_firewall_hint, no_underlay_condition};
 use crate::probe::driver::ProbeDriver;
 use crate::probe::{Fault, SOURCE_PORTS, Verdict, ports};
@@ -39,7 +39,7 @@ pub struct OverlayMonitor {
     /// The VXLAN ports of the peers that are unreachable through the tunnel.
     pub(crate) peer_ports: watch::Receiver<BTreeMap<NodeId, u16>>,
     pub(crate) detours: Arc<DetourDriver>,
-    pub(crate) kernel_checks: Arc<KernelChecker>,
+    pub(crate) liveness: Liveness,
     pub(crate) encryption: Arc<Encryption>,
 }
 
@@ -48,7 +48,7 @@ impl OverlayMonitor {
     pub fn overlay_status(&self, members: &mut [MemberStatus]) -> OverlayStatus {
         let (view, detours) = (self.mesh.view(), self.routes.borrow().detours.clone());
         let mut status = OverlayStatus::default();
-        self.kernel_checks.add_kernel_checks(members);
+        self.liveness.add_kernel_checks(members);
         let (verdicts, counters) = (self.probes.verdicts(), self.probes.counters());
         for member in members.iter_mut().filter(|m| !m.is_dead()) {
             let Ok(node) = member.id.parse() else { continue };

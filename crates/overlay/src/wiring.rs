@@ -23,7 +23,8 @@ use weft_proto::settings::EncryptionMode;
 use crate::addresses::{self, OverlayAddresses, OverlayTable};
 use crate::detour::{self, DetourDriver};
 use crate::internal_ips;
-use crate::kernel_check::{self, KernelChecker};
+use crate::liveness::Liveness;
+use crate::liveness::prober::KernelProber;
 use crate::membership::Membership;
 use crate::monitor::OverlayMonitor;
 use crate::nat::{self, NatTraversal};
@@ -70,6 +71,8 @@ pub struct OverlayInputs {
     pub regained_address: Option<RegainedAddress>,
     /// Whether this node still has the network of a previous CNI plugin.
     pub is_migrating: bool,
+    /// Receives the results of the probes of other nodes' kernels.
+    pub liveness: Liveness,
     /// Passes new routes to the data plane.
     pub publish_routes: Box<dyn Fn(Routes) + Send + Sync>,
 }
@@ -167,15 +170,14 @@ impl Overlay {
         // Start after the route writer, so that the first probe round already knows the peers.
         tasks.add(detour::run(detours.clone()));
 
-        let kernel_checks = Arc::new(KernelChecker {
-            me,
+        let kernel_prober = Arc::new(KernelProber {
+            liveness: inputs.liveness.clone(),
             mesh: mesh.clone(),
             consensus: consensus.clone(),
             ipam: ipam.clone(),
             addresses: addresses.clone(),
-            checks: Mutex::default(),
         });
-        tasks.add(kernel_check::run(kernel_checks.clone()));
+        tasks.add(kernel_prober.clone().run());
 
         tasks.add(wireguard::run_key_exchange(encryption.clone(), consensus.clone()));
         tasks.add(wireguard::follow(TunnelSync {
@@ -224,7 +226,7 @@ impl Overlay {
             mesh: mesh.clone(),
             probes: probes.clone(),
             peer_ports,
-            kernel_checks: kernel_checks.clone(),
+            liveness: inputs.liveness,
             underlay,
             dataplane,
             routes,
@@ -239,7 +241,7 @@ impl Overlay {
             started,
             mesh,
             consensus,
-            kernel_checks,
+            kernel_prober,
             ledger_client: inputs.ledger_client,
         });
         Self { addresses, probes, monitor, membership }

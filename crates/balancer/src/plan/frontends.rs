@@ -10,7 +10,7 @@ use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_proto::Family;
 
 use super::Context;
-use crate::cluster::Liveness;
+use crate::cluster::AgentState;
 use crate::problem::Subject;
 use crate::resources::{Forwarding, Pool};
 use weft_kube::services::{Candidates, Endpoint, Service};
@@ -213,7 +213,7 @@ impl Planner<'_> {
     fn has_failed(&self, endpoint: &Endpoint) -> bool {
         let Context { cluster, lan, .. } = self.context;
         let member = cluster.members.get(&*endpoint.node);
-        let is_agent_down = member.is_some_and(|member| member.liveness == Liveness::Down);
+        let is_agent_down = member.is_some_and(|member| member.agent == AgentState::Down);
         lan.report.failed.contains(&NodeKey::of(&endpoint.node))
             || cluster.failed.contains(&*endpoint.node)
             || is_agent_down && !endpoint.is_serving

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_layer2::{Holder, Interface, NodeKey, Report};
 
-use crate::cluster::{ClusterView, Liveness};
+use crate::cluster::{AgentState, ClusterView};
 use crate::resources::{Announcement, Pool};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl LanView {
             let is_settled = report.settled_interfaces.contains(interface);
             let members = cluster.members.iter().filter(|(name, it)| {
                 heard.contains(&NodeKey::of(name))
-                    || (!is_settled || it.liveness != Liveness::Up) && known.contains(*name)
+                    || (!is_settled || it.agent != AgentState::Up) && known.contains(*name)
             });
             let current = members.map(|(name, _)| name.clone()).collect();
             has_changed |= std::mem::replace(known, current) != *known;

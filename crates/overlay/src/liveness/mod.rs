@@ -1,0 +1,72 @@
+//! Says whether another node is alive, for status, the load balancer and multicast.
+//!
+//! Pods depend only on the kernel, so they keep running when their agent is down. A TCP connection
+//! attempt to the node's overlay address shows whether that kernel still serves the tunnel: it
+//! answers with a reset, and needs no agent for that.
+
+mod detector;
+pub(crate) mod prober;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::{Notify, watch};
+use weft_host::lock;
+use weft_proto::api::MemberStatus;
+use weft_proto::id::NodeId;
+
+use self::detector::Detector;
+pub use self::detector::{NodeState, NodeStates};
+
+#[derive(Default)]
+struct Shared {
+    detector: Mutex<Detector>,
+    states: watch::Sender<NodeStates>,
+    is_fast: AtomicBool,
+    mode_changed: Notify,
+}
+
+/// The handle to the failure detector. Clones share their state.
+#[derive(Clone, Default)]
+pub struct Liveness(Arc<Shared>);
+
+impl Liveness {
+    /// Returns a receiver of the nodes' states.
+    pub fn subscribe(&self) -> watch::Receiver<NodeStates> {
+        self.0.states.subscribe()
+    }
+
+    /// Sets whether the nodes whose agent responds are probed too. That finds a dead machine in little
+    /// more than a second, at the cost of constant traffic.
+    pub fn set_fast_probes(&self, is_fast: bool) {
+        if self.0.is_fast.swap(is_fast, Ordering::Relaxed) != is_fast {
+            self.0.mode_changed.notify_one();
+        }
+    }
+
+    /// Returns the nodes that have answered a probe. A firewall may drop the probes to the others.
+    pub fn answering_nodes(&self) -> BTreeSet<NodeId> {
+        lock(&self.0.detector).answering_nodes()
+    }
+
+    /// Takes one of the [`Self::answering_nodes`] of the agent's previous run. It may have failed since.
+    pub fn assume_answered(&self, node: NodeId) {
+        lock(&self.0.detector).assume_answered(node);
+    }
+
+    /// Records in the status of each unresponsive member whether its kernel answers.
+    pub(crate) fn add_kernel_checks(&self, members: &mut [MemberStatus]) {
+        let states = self.0.states.borrow();
+        for member in members.iter_mut().filter(|member| !member.is_alive()) {
+            let state = member.id.parse().ok().and_then(|node: NodeId| states.get(&node));
+            member.kernel_answers = match state {
+                Some(NodeState::AgentDown) => Some(true),
+                Some(NodeState::KernelSilent | NodeState::Dead | NodeState::Unreachable) => {
+                    Some(false)
+                }
+                Some(NodeState::Up | NodeState::Unknown) | None => None,
+            };
+        }
+    }
+}
