@@ -142,11 +142,10 @@ impl Candidate {
             }
             _ => None,
         };
-        if std::mem::replace(&mut self.problem, problem) != self.problem
-            && let Some(problem) = &self.problem
-        {
-            tracing::warn!("{problem}");
+        if let Some(why) = problem.as_ref().filter(|_| problem != self.problem) {
+            tracing::warn!("{why}");
         }
+        self.problem = problem;
         let is_owner = holders.first() == Some(&Holder::Node(self.me));
         let should_translate = is_owner || readiness == Readiness::Ready && self.problem.is_none();
         // The first attempt fails if another program deletes the table meanwhile.

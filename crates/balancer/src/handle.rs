@@ -33,7 +33,8 @@ use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus};
 use crate::api::{watches, writer};
 use crate::cache::Cache;
 use crate::cluster::{ClusterObserver, ClusterView};
-use crate::engine::{Engine, Input, Outputs};
+use crate::core::Input;
+use crate::engine::{Engine, Outputs};
 use crate::guard::GuardPublisher;
 use crate::leftovers::{self, ReportLeftovers};
 use crate::nft::TABLE;
@@ -308,8 +309,9 @@ fn run_elections(mut announcer: Announcer, outputs: &Outputs, engine: &Sender<In
             announcer.tick(&requests);
         }
         if let Ok(permit) = engine.try_reserve() {
-            let has_changed = std::mem::replace(&mut reported, announcer.report()) != reported;
-            permit.send(Input::Tick(has_changed.then(|| reported.clone())));
+            let report = announcer.report();
+            permit.send(Input::Tick((report != reported).then(|| report.clone())));
+            reported = report;
         }
         std::thread::sleep(TICK);
     }

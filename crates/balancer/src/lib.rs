@@ -5,7 +5,7 @@
 //!                   └────► plan ─► nft (packets), weft-layer2 (ARP, NDP), weft-bgp, report
 //! ```
 //!
-//! `store`, `allocate` and `plan` are pure. `engine` is the thread that runs them, and [`Balancer`]
+//! `core` runs `store`, `allocate` and `plan` without I/O. `engine` is the thread around it, and [`Balancer`]
 //! is the agent's handle to it. `docs/design/load-balancer.md` explains the design.
 
 mod allocate;
@@ -13,6 +13,7 @@ mod api;
 pub mod api_vip;
 mod cache;
 mod cluster;
+mod core;
 mod engine;
 mod guard;
 mod handle;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_bgp::Routes;
+use weft_host::text::{join_first, sanitize};
 use weft_layer2::{Holder, NodeKey};
 use weft_proto::Family;
 use weft_proto::api::Reason;
@@ -13,6 +14,9 @@ use weft_proto::names::format_mac;
 use crate::plan::Context;
 use crate::plan::addresses::{VirtualIp, VirtualIps};
 use crate::problem::Problem;
+
+/// Maximum number of addresses that one update logs. A failover can move thousands.
+const MAX_LOGGED_CHANGES: usize = 10;
 
 pub(crate) fn describe_addresses(
     context: Context<'_>,
@@ -38,6 +42,43 @@ pub(crate) fn describe_addresses(
         proxy_reason: ip.services.iter().find_map(|it| it.proxy_reason.clone()),
     };
     all.iter().map(describe).collect()
+}
+
+/// Logs how the use, the announcement or the forwarding of addresses has changed.
+pub(crate) fn log_changes(old: &[VirtualIpStatus], new: &[VirtualIpStatus]) {
+    let mut unused = BTreeMap::from_iter(old.iter().map(|status| (status.address, status)));
+    let mut changed = Vec::new();
+    for status in new {
+        if unused.remove(&status.address) != Some(status) {
+            changed.push(status);
+        }
+    }
+    for status in changed.iter().take(MAX_LOGGED_CHANGES) {
+        let forwarding = status
+            .proxy_reason
+            .as_ref()
+            .map_or("direct".to_owned(), |why| format!("proxy ({why})"));
+        tracing::info!(
+            used_by = %sanitize(&status.used_by.join(", ")),
+            owner = %status.owner.as_deref().unwrap_or("none"),
+            bgp = status.bgp,
+            forwarding = %sanitize(&forwarding),
+            "load balancer address {}",
+            status.address
+        );
+    }
+    if changed.len() > MAX_LOGGED_CHANGES {
+        tracing::info!(
+            "{} more load balancer addresses have changed",
+            changed.len() - MAX_LOGGED_CHANGES
+        );
+    }
+    if !unused.is_empty() {
+        tracing::info!(
+            "the load balancer no longer serves {}",
+            join_first(unused.keys(), MAX_LOGGED_CHANGES)
+        );
+    }
 }
 
 pub(crate) fn describe_pools(context: Context<'_>, all: &VirtualIps<'_>) -> Vec<PoolStatus> {

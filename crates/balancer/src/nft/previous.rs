@@ -57,6 +57,7 @@ impl PreviousRules {
         &mut self,
         cluster: &ClusterView,
         mut services: impl Iterator<Item = &'a ServiceAddress>,
+        now: Instant,
     ) -> bool {
         let reachable = cluster.members.iter().filter(|(_, it)| !it.overlay.is_empty());
         let gateways = reachable.map(|(name, _)| encode_node(NodeKey::of(name))).collect();
@@ -67,7 +68,20 @@ impl PreviousRules {
                 .iter()
                 .any(|node| self.backends.contains(&(service.address, encode_node(*node))))
         });
-        (lacks_gateway || lacks_backend)
-            && self.waiting_since.get_or_insert_with(Instant::now).elapsed() < SETTLING_PERIOD
+        if !lacks_gateway && !lacks_backend {
+            return false;
+        }
+        let since = *self.waiting_since.get_or_insert_with(|| {
+            tracing::info!("the load balancer keeps its previous rules until it knows their nodes");
+            now
+        });
+        now.duration_since(since) < SETTLING_PERIOD
+    }
+
+    /// Describes rules that forward to these nodes.
+    #[cfg(test)]
+    pub(crate) fn forwarding_to<'a>(nodes: impl IntoIterator<Item = &'a str>) -> Self {
+        let gateways = nodes.into_iter().map(|name| encode_node(NodeKey::of(name))).collect();
+        Self { gateways, ..Self::default() }
     }
 }

@@ -45,11 +45,11 @@ const DPORT_OFFSET: u32 = 2;
 const ICMP_ID_OFFSET: u32 = 4;
 
 /// The inputs of the rules, other than the frontends.
-pub(crate) struct RuleInputs<'a> {
+pub(crate) struct RuleInputs {
     /// This node's overlay addresses.
-    pub overlay: &'a [IpAddr],
+    pub overlay: Vec<IpAddr>,
     pub mtu: u32,
-    pub egress: &'a [SourceNat],
+    pub egress: Vec<SourceNat>,
     /// The destinations to which no egress IP applies.
     pub exempt_cidrs: Vec<IpNet>,
 }
@@ -76,11 +76,7 @@ pub(super) struct RuleBuilder<'a> {
 
 impl RuleBuilder<'_> {
     /// Returns all chains. `prefix_lens` are those of all source ranges.
-    pub(super) fn chains(
-        &self,
-        inputs: &RuleInputs<'_>,
-        prefix_lens: &BTreeSet<u8>,
-    ) -> Vec<ChainSpec> {
+    pub(super) fn chains(&self, inputs: &RuleInputs, prefix_lens: &BTreeSet<u8>) -> Vec<ChainSpec> {
         let filter = |stage, rule| ChainSpec::at(stage, [rule]);
         let relayed = self.to_any_of(rule().has_mark(RELAY_MARK), ADDRESSES).set_mark(RELAYED_MARK);
         let mut chains = vec![
@@ -98,8 +94,8 @@ impl RuleBuilder<'_> {
             [Headers::Outer, Headers::Quoted].into_iter().flat_map(|it| self.search_chains(it)),
         );
         chains.extend(self.send_chains(inputs.mtu));
-        chains.extend(self.nat_chains(inputs.overlay));
-        chains.extend(egress_chains(self.names, self.family, inputs.egress, &inputs.exempt_cidrs));
+        chains.extend(self.nat_chains(&inputs.overlay));
+        chains.extend(egress_chains(self.names, self.family, &inputs.egress, &inputs.exempt_cidrs));
         chains
     }
 

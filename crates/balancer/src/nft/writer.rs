@@ -23,7 +23,7 @@ pub(crate) const TABLE: &str = tables::BALANCER;
 pub(crate) type Frontends = BTreeMap<Frontend, Rc<Backends>>;
 
 pub(crate) struct TableWriter {
-    pub family: Family,
+    family: Family,
     me: NodeKey,
     table: ManagedTable,
     /// The frontends in the kernel's sets. `None` after an error, and without a table.
@@ -57,7 +57,7 @@ impl TableWriter {
         &mut self,
         frontends: Frontends,
         shared: BTreeSet<Element>,
-        inputs: &RuleInputs<'_>,
+        inputs: &RuleInputs,
     ) -> Result<(), NetlinkError> {
         let mut installed = self.installed.take().unwrap_or_default();
         if self.table.needs_rebuild() {

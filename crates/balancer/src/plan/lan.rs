@@ -37,7 +37,8 @@ impl LanView {
                     || (!is_settled || it.agent != AgentState::Up) && known.contains(*name)
             });
             let current = members.map(|(name, _)| name.clone()).collect();
-            has_changed |= std::mem::replace(known, current) != *known;
+            has_changed |= *known != current;
+            *known = current;
         }
         for address in report.api_vips.iter().chain(&cluster.protected.api_vips) {
             has_changed |= self.api_vips.insert(*address);

@@ -1,0 +1,98 @@
+//! What the core asks the engine to do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_bgp::{PeerConfig, Routes};
+use weft_dataplane::EgressGuard;
+use weft_layer2::Request;
+use weft_nftables::set::Element;
+use weft_proto::Family;
+use weft_proto::api::load_balancer::LoadBalancerStatus;
+
+use crate::api::writer::Writes;
+use crate::nft::{Frontends, RuleInputs, shared_elements};
+use crate::plan::Context;
+use crate::plan::addresses::VirtualIps;
+use crate::plan::egress::EgressPlan;
+use crate::plan::frontends::BackendChange;
+use crate::problem::Problem;
+
+/// The next change of the kernel's state.
+pub(crate) enum Step {
+    Idle,
+    /// Releases the pods that need no egress IP, while Services are still being listed.
+    PublishGuard(EgressGuard),
+    /// Only endpoints have changed. The cost does not grow with the number of addresses.
+    ReplaceBackends(Vec<BackendChange>),
+    WriteRules(RuleUpdate),
+}
+
+/// All rules. The engine writes them, and passes the results to [`Core::announce`](super::Core::announce).
+pub(crate) struct RuleUpdate {
+    /// `None` while the guard of the previous run stays.
+    pub guard: Option<EgressGuard>,
+    /// The change of each family's table, in the order of [`Family::ALL`].
+    pub tables: [TableUpdate; 2],
+}
+
+pub(crate) enum TableUpdate {
+    /// The rules of the previous run stay.
+    Keep,
+    Remove,
+    Write(Box<TableContents>),
+}
+
+pub(crate) struct TableContents {
+    pub frontends: Frontends,
+    /// The elements that belong to no frontend.
+    pub shared: BTreeSet<Element>,
+    pub inputs: RuleInputs,
+}
+
+impl TableUpdate {
+    pub(super) fn plan(
+        family: Family,
+        context: Context<'_>,
+        virtual_ips: &VirtualIps<'_>,
+        egress: &EgressPlan,
+    ) -> Self {
+        let in_family = |address: &IpAddr| Family::of(*address) == family;
+        if !virtual_ips.keys().chain(egress.rules.iter().map(|rule| &rule.address)).any(in_family) {
+            return Self::Remove;
+        }
+        let own = virtual_ips.iter().filter(|(address, _)| in_family(address));
+        let services = own.flat_map(|(_, ip)| &ip.services);
+        let Context { cluster, config, .. } = context;
+        Self::Write(Box::new(TableContents {
+            frontends: services.flat_map(|service| &service.frontends).cloned().collect(),
+            shared: shared_elements(family, context, virtual_ips, egress),
+            inputs: RuleInputs {
+                overlay: cluster.own_overlay().into(),
+                mtu: cluster.mtu,
+                egress: egress.rules.clone(),
+                exempt_cidrs: [&cluster.pod_cidrs[..], &config.no_masquerade_cidrs].concat(),
+            },
+        }))
+    }
+}
+
+/// What this node tells others once its rules are in place.
+pub(crate) struct Announcements {
+    /// The IP families whose table this run has written.
+    pub working_families: Vec<Family>,
+    pub elections: BTreeMap<IpAddr, Request>,
+    pub sessions: Vec<(PeerConfig, Routes)>,
+    pub status: LoadBalancerStatus,
+    pub writes: Writes,
+    pub egress: EgressPlan,
+}
+
+/// What the engine reads from the other parts at each maintenance.
+#[derive(Default)]
+pub(crate) struct Observations {
+    pub sessions: Vec<weft_bgp::PeerStatus>,
+    pub probed_nodes: BTreeSet<String>,
+    /// The problems that the other parts have found.
+    pub problems: Vec<Problem>,
+}
