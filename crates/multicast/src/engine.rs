@@ -1,4 +1,4 @@
-//! The thread that tracks the local memberships and keeps the kernel's rules up to date.
+//! The thread that runs the core, and keeps the kernel's rules up to date.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use nix::poll::{PollFd, PollFlags};
 use serde::{Deserialize, Serialize};
 use weft_host::{files, lock};
 use weft_mesh::net::PeerNet;
@@ -18,23 +17,17 @@ use weft_proto::api::LeaseInfo;
 use weft_proto::id::NodeId;
 use weft_proto::wire::multicast::MulticastUpdate;
 
+use crate::core::Core;
 use crate::kernel::Tables;
-use crate::membership::QUERY_INTERVAL;
-use crate::plan::{LocalPod, MAX_GROUPS_PER_NAMESPACE, Memberships, Peer, Planner};
+use crate::plan::{LocalPod, Memberships, Peer, Planner};
 use crate::shared::Shared;
 use crate::snooper::Snooper;
 use crate::traffic::TrafficMeter;
 
 /// The name of the file in `RUN_DIR`.
 pub(crate) const STATE_FILE: &str = "multicast.json";
-/// Interval of repairs, retries and traffic samples.
+/// Interval of repairs and traffic samples.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a restarted agent collects reports and announcements before it replaces the rules. The
-/// file lacks the changes from while the agent was down.
-const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// The pause after an update is this, or a multiple of the update's CPU time if that is longer.
-const MIN_UPDATE_COOLDOWN: Duration = Duration::from_millis(10);
-const UPDATE_COOLDOWN_FACTOR: u32 = 4;
 
 /// What a restarted agent needs to keep the datagrams flowing, even if other agents are down.
 #[derive(Default, Serialize, Deserialize)]
@@ -57,14 +50,8 @@ struct Engine<'a> {
     tables: Tables,
     snooper: Snooper,
     meter: TrafficMeter,
-    pods: Vec<LocalPod>,
-    memberships: Memberships,
-    are_rules_stale: bool,
+    core: Core,
     needs_save: bool,
-    /// Whether the rules that capture reports may have been missing since the last query.
-    may_have_missed_reports: bool,
-    update_not_before: Instant,
-    query_at: Instant,
 }
 
 impl<'a> Engine<'a> {
@@ -80,44 +67,37 @@ impl<'a> Engine<'a> {
                 known.updates.entry(node).or_insert(update);
             }
         });
-        let (now, pods) = (Instant::now(), local_pods(shared));
+        let core = Core::new(local_pods(shared), memberships, Instant::now());
         Ok(Self {
-            update_not_before: if pods.is_empty() { now } else { now + RESTART_DELAY },
             shared,
             tables,
             snooper,
             meter: TrafficMeter::default(),
-            pods,
-            memberships,
-            are_rules_stale: true,
+            core,
             needs_save: false,
-            may_have_missed_reports: true,
-            query_at: now,
         })
     }
 
     fn run(mut self, wakeup: &UnixStream) -> Result<Infallible> {
         let mut maintain_at = Instant::now();
         loop {
-            let update_at = if self.are_rules_stale { self.update_not_before } else { maintain_at };
-            let mut fds =
-                [wakeup.as_fd(), self.snooper.fd()].map(|it| PollFd::new(it, PollFlags::POLLIN));
-            thread::poll(&mut fds, update_at.min(maintain_at).min(self.query_at))?;
-            if fds[0].any() == Some(true) {
+            let sources = [wakeup.as_fd(), self.snooper.fd()].map(Some);
+            let [is_woken, _] =
+                thread::poll_readable(sources, maintain_at.min(self.core.next_deadline()))?;
+            if is_woken {
                 thread::drain(wakeup);
-                self.refresh_pods();
-                self.are_rules_stale = true;
+                for pod in self.core.set_pods(local_pods(self.shared)) {
+                    self.snooper.send_queries(&pod);
+                }
             }
-            self.read_reports();
             let now = Instant::now();
-            if now >= self.query_at {
-                self.memberships
-                    .values_mut()
-                    .for_each(|it| self.are_rules_stale |= it.record_query());
-                self.pods.iter().for_each(|it| self.snooper.send_queries(it));
-                self.query_at = now + QUERY_INTERVAL;
+            for (veth, records) in self.snooper.read_reports() {
+                self.core.apply_report(&veth, records, now);
             }
-            if self.are_rules_stale && now >= self.update_not_before {
+            for pod in self.core.take_due_queries(now) {
+                self.snooper.send_queries(pod);
+            }
+            if self.core.is_update_due(now) {
                 self.update_rules();
             }
             if now >= maintain_at {
@@ -128,89 +108,54 @@ impl<'a> Engine<'a> {
         }
     }
 
-    fn refresh_pods(&mut self) {
-        let mut old = std::mem::take(&mut self.memberships);
-        self.pods = local_pods(self.shared);
-        for pod in &self.pods {
-            let groups = old.remove(&pod.veth);
-            if groups.is_none() {
-                self.snooper.send_queries(pod);
-            }
-            self.memberships.insert(pod.veth.clone(), groups.unwrap_or_default());
-        }
-    }
-
-    fn read_reports(&mut self) {
-        for (veth, records) in self.snooper.read_reports() {
-            let Some(groups) = self.memberships.get_mut(&veth) else { continue };
-            records.into_iter().for_each(|it| self.are_rules_stale |= groups.apply_record(it));
-        }
-    }
-
     /// Writes the file, then the rules, and only then announces this node's state.
     fn update_rules(&mut self) {
-        let (shared, ledger, cpu_time) =
-            (self.shared, self.shared.consensus.ledger(), thread::cpu_time());
-        let known = lock(&shared.peers).clone();
+        let (shared, cpu_time) = (self.shared, thread::cpu_time());
+        let (ledger, known) = (shared.consensus.ledger(), lock(&shared.peers).clone());
         self.needs_save = true;
         self.save_state();
         let peers = BTreeMap::from_iter(known.updates.iter().filter_map(|(&node, update)| {
-            let blocks = ledger.blocks_of(node).map(|it| it.prefix).collect();
-            Some((
-                node,
-                Peer {
-                    announcement: update.announcement.as_ref()?,
-                    blocks,
-                    has_failed: known.failed.contains(&node),
-                },
-            ))
+            let peer = Peer {
+                announcement: update.announcement.as_ref()?,
+                blocks: ledger.blocks_of(node).map(|block| block.prefix).collect(),
+                has_failed: known.failed.contains(&node),
+            };
+            Some((node, peer))
         }));
         let planner = Planner {
             me: shared.mesh.me(),
             domains: &shared.config.multicast,
-            pods: &self.pods,
-            memberships: &self.memberships,
+            pods: &self.core.pods,
+            memberships: &self.core.memberships,
             peers,
             detours: &known.detours,
         };
-        let (plan, families) =
-            (planner.plan(), Vec::from_iter(ledger.ranges().iter().map(Family::of_net)));
+        let (plan, announcement) =
+            (planner.plan(), planner.announcement(shared.ipam.own_addresses()));
+        let families = Vec::from_iter(ledger.ranges().iter().map(Family::of_net));
         // The first attempt fails if another program has just changed the table.
-        let mut write = || self.tables.write(&families, &plan, &self.pods);
+        let mut write = || self.tables.write(&families, &plan, &self.core.pods);
         let result = write().or_else(|_| write());
-        self.are_rules_stale = result.is_err();
         let mut outputs = lock(&shared.outputs);
-        outputs.error = result.err().map(|it| format!("cannot install the nftables rules: {it}"));
+        outputs.error =
+            result.err().map(|error| format!("cannot install the nftables rules: {error}"));
         if outputs.error.is_some() {
-            self.update_not_before = Instant::now() + MAINTENANCE_INTERVAL;
-            return;
+            return self.core.record_failed_update(Instant::now());
         }
         outputs.plan = Some(plan);
-        let announcement = Some(planner.announcement(shared.ipam.own_addresses()));
-        shared.announcement.send_if_modified(|it| std::mem::replace(it, announcement) != *it);
-        if std::mem::take(&mut self.may_have_missed_reports) {
-            self.query_at = Instant::now();
+        if shared.announcement.borrow().as_ref() != Some(&announcement) {
+            shared.announcement.send_replace(Some(announcement));
         }
-        let cooldown = thread::cpu_time().saturating_sub(cpu_time) * UPDATE_COOLDOWN_FACTOR;
-        self.update_not_before = Instant::now() + cooldown.max(MIN_UPDATE_COOLDOWN);
+        self.core.record_update(thread::cpu_time().saturating_sub(cpu_time), Instant::now());
     }
 
     fn check_tables_and_limits(&mut self) {
         if self.tables.detect_damage() {
-            (self.are_rules_stale, self.may_have_missed_reports) = (true, true);
+            self.core.record_damage();
         }
         let flows = self.meter.sample_flows(self.tables.read_sent_bytes(), Instant::now());
         let mut outputs = lock(&self.shared.outputs);
-        let limit_of = |pod: &LocalPod| {
-            let of_namespace = || {
-                outputs.plan.as_ref()?.limited_veths.contains(&pod.veth).then(|| {
-                    format!("is in a namespace with more than {MAX_GROUPS_PER_NAMESPACE} multicast groups")
-                })
-            };
-            let own = self.memberships.get(&pod.veth)?.exceeded_limit().cloned();
-            Some((pod.clone(), own.or_else(of_namespace)?))
-        };
-        outputs.limited_pods = self.pods.iter().filter_map(limit_of).collect();
+        outputs.limited_pods = self.core.limited_pods(outputs.plan.as_ref());
         outputs.flows = flows;
     }
 
@@ -224,7 +169,7 @@ impl<'a> Engine<'a> {
                 .into_iter()
                 .filter(|(node, _)| ledger.member(*node).is_some())
                 .collect();
-            let state = SavedState { memberships: self.memberships.clone(), updates };
+            let state = SavedState { memberships: self.core.memberships.clone(), updates };
             self.needs_save =
                 files::replace_volatile_json(&self.shared.config.run_dir.join(STATE_FILE), &state)
                     .is_err();

@@ -180,9 +180,8 @@ impl Multicast {
                 "see `agent explain MulticastFailed`",
             )
         });
-        let pods = outputs.limited_pods.iter().map(|(pod, why)| {
-            format!("{}/{} {why}", pod.namespace, pod.name).trim_start_matches('/').to_owned()
-        });
+        let pods =
+            outputs.limited_pods.iter().map(|(pod, why)| format!("{} {why}", pod.qualified_name()));
         let limit = (!outputs.limited_pods.is_empty())
             .then(|| limit_condition(Health::Ok, join_first(pods, MAX_NAMED_ITEMS)));
         failure.into_iter().chain(limit).collect()

@@ -6,8 +6,9 @@
 //! ```
 //!
 //! A *domain* is a set of namespaces whose pods share their groups, like the hosts of one LAN.
-//! `packets`, `membership`, `plan` and `rules` do no I/O.
+//! `packets`, `membership`, `core`, `plan` and `rules` do no I/O.
 
+mod core;
 mod engine;
 mod exchange;
 mod handle;
@@ -18,6 +19,8 @@ mod plan;
 mod rules;
 mod shared;
 mod snooper;
+#[cfg(test)]
+mod tests;
 mod traffic;
 
 pub use handle::{Multicast, MulticastInputs, remove};

@@ -25,6 +25,13 @@ pub(crate) struct LocalPod {
     pub addresses: Vec<IpAddr>,
 }
 
+impl LocalPod {
+    /// Returns `namespace/name`, or only the name outside Kubernetes.
+    pub(crate) fn qualified_name(&self) -> String {
+        format!("{}/{}", self.namespace, self.name).trim_start_matches('/').to_owned()
+    }
+}
+
 /// The groups of the local pods, by host-side veth.
 pub(crate) type Memberships = BTreeMap<String, PodGroups>;
 
