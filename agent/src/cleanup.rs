@@ -17,6 +17,8 @@ use weft_pods::cni::{self, CleanupReport};
 use weft_proto::attachment::Alias;
 use weft_proto::names;
 
+use crate::features;
+
 const ANNOTATIONS: [&str; 4] = [node::CLUSTER, node::JOIN, node::NODE_ID, node::UNDERLAY];
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Sysctls that the previous version of weft sets to 0. Without the kernel's default of 1, other
@@ -35,11 +37,6 @@ const CONNTRACK_SYSCTLS: [&str; 4] = [
     "net.netfilter.nf_conntrack_timestamp",
     "net.netfilter.nf_conntrack_tcp_ignore_invalid_rst",
 ];
-
-const NO_SERVICE_PROXY_MESSAGE: &str = "no service proxy on this node, unless kube-proxy runs; if \
-    the node stays in use, start kube-proxy: see docs/services.md, \"Go back to kube-proxy\"";
-const LOAD_BALANCER_OBJECTS_MESSAGE: &str = "the EXTERNAL-IP of LoadBalancer Services, and weft's \
-    CRDs with their objects; if you remove weft from all nodes, see docs/install.md, \"Remove weft\"";
 
 /// Removes weft's kernel objects and host directories from this machine, and weft's annotations
 /// from its Node if the API server is reachable. Reports whatever remains, with the command that
@@ -107,21 +104,8 @@ pub fn cleanup(config: &Config) -> Result<CleanupReport> {
         )),
     }
     // This comes after the Node, because the API server may be reachable only through its Service.
-    if weft_services::remove(config)? {
-        report.removed.push("nftables table for Services".to_owned());
-        report.left.push(NO_SERVICE_PROXY_MESSAGE.to_owned());
-    }
-    if weft_diagnose::flows::history::remove(config)? {
-        report.removed.push("nftables tables of the flow history".to_owned());
-    }
-    if weft_multicast::remove(config)? {
-        report.removed.push("nftables tables for multicast".to_owned());
-    }
-    if weft_balancer::was_on(config) {
-        report.left.push(LOAD_BALANCER_OBJECTS_MESSAGE.to_owned());
-    }
-    if weft_balancer::remove(config)? {
-        report.removed.push("nftables tables of the load balancer".to_owned());
+    for remove in features::REMOVERS {
+        remove(config, &mut report)?;
     }
     remove_remaining_tables(&mut report)?;
     for dir in own_directories(config) {

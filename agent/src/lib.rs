@@ -1,6 +1,6 @@
 //! The weft daemon: its startup, the wiring of its features, its HTTP listeners and its status.
 //!
-//! The features are crates of their own. `wiring.rs` gives each the handles that it needs.
+//! The features are crates of their own. `wiring` gives each the handles that it needs.
 //!
 //! ```text
 //! ledger, mesh ──► overlay ──► routes ─┐
@@ -13,6 +13,7 @@ mod cleanup;
 mod cluster_admin;
 mod components;
 mod condition_log;
+mod features;
 mod grow;
 mod host_checks;
 mod http;

@@ -250,9 +250,9 @@ async fn serve(mut config: Config) -> Result<StopReason> {
     running.tasks.abort_all();
     fast_path.retire_connections();
     running.policy.flush_policy_cache();
-    running.services.iter().for_each(|proxy| proxy.flush_cache());
-    running.balancer.iter().for_each(|balancer| balancer.stop());
-    running.web_ui.save_history();
+    for feature in &running.features {
+        feature.stop();
+    }
     shut_down(Some(&consensus), Some(&mesh)).await;
     match ended {
         Ok(end) => Ok(end),

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use weft_api::backend::StatusBackend;
-use weft_balancer::Balancer;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, LeaseStats};
 use weft_config::Config;
@@ -24,7 +23,6 @@ use weft_ipam::ledger::Ledger;
 use weft_kube::Kube;
 use weft_mesh::net::PeerNet;
 use weft_mesh::{MeshHandle, PeerRejection};
-use weft_multicast::Multicast;
 use weft_overlay::addresses::OverlayAddresses;
 use weft_overlay::cluster_status::cluster_status;
 use weft_overlay::monitor::OverlayMonitor;
@@ -40,8 +38,8 @@ use weft_proto::api::{
 };
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
-use weft_services::ServiceProxy;
 
+use crate::features::Features;
 use crate::readiness::ReadinessSources;
 use crate::table_repairs;
 
@@ -64,9 +62,7 @@ pub(crate) struct StatusReporter {
     pub(crate) probes: Arc<ProbeDriver>,
     pub(crate) monitor: Arc<OverlayMonitor>,
     pub(crate) policy: Arc<NetworkPolicy>,
-    pub(crate) services: Option<Arc<ServiceProxy>>,
-    pub(crate) balancer: Option<Arc<Balancer>>,
-    pub(crate) multicast: Option<Multicast>,
+    pub(crate) features: Features,
     pub(crate) readiness: ReadinessSources,
     /// When consensus stopped committing entries, if it is stalled.
     pub(crate) stalled_since: Mutex<Option<Instant>>,
@@ -104,7 +100,7 @@ impl StatusReporter {
         let ipam = ipam_status(self.me, &self.config.ranges, &ledger, &view, &stats, &consensus);
         let mut conditions = self.all_conditions(&consensus, &mesh, &stats, &ipam);
         self.tracker.set_start_times(&mut conditions);
-        Status {
+        let mut status = Status {
             health: conditions.iter().map(|c| c.health).max().unwrap_or_default(),
             conditions,
             node: NodeStatus {
@@ -123,12 +119,16 @@ impl StatusReporter {
             overlay,
             encryption,
             policy: self.policy.policy_status(),
-            services: self.services.as_deref().and_then(ServiceProxy::status),
-            load_balancer: self.balancer.as_deref().map(Balancer::status),
-            multicast: self.multicast.as_ref().map(Multicast::status),
+            services: None,
+            load_balancer: None,
+            multicast: None,
             table_repairs: table_repairs::counts(),
             kubernetes: self.kubernetes.as_deref().map(KubeContext::status),
+        };
+        for feature in &self.features {
+            feature.fill_status(&mut status);
         }
+        status
     }
 
     /// Returns all conditions, worst first.
@@ -153,9 +153,7 @@ impl StatusReporter {
         all.extend(peer_diagnostics::mtu_mismatch_condition(&view, self.me, own));
         all.extend(self.policy.feed_conditions());
         all.extend(self.kubernetes.iter().flat_map(|context| context.kube.watch_conditions()));
-        all.extend(self.services.iter().flat_map(|proxy| proxy.conditions()));
-        all.extend(self.balancer.iter().flat_map(|balancer| balancer.conditions()));
-        all.extend(self.multicast.iter().flat_map(Multicast::conditions));
+        all.extend(self.features.iter().flat_map(|feature| feature.conditions()));
         let ledger = self.consensus.ledger();
         all.extend(self.monitor.unknown_address_condition(&ledger, self.kubernetes.is_some()));
         all.extend(weft_health::settings::unknown_variables(&self.config));

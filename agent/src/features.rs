@@ -1,0 +1,117 @@
+//! The optional features, as startup, status, shutdown and `agent cleanup` see them.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use weft_balancer::Balancer;
+use weft_config::Config;
+use weft_diagnose::ui::WebUi;
+use weft_multicast::Multicast;
+use weft_pods::cni::CleanupReport;
+use weft_proto::api::{Condition, Status};
+use weft_services::ServiceProxy;
+
+const NO_SERVICE_PROXY_MESSAGE: &str = "no service proxy on this node, unless kube-proxy runs; if \
+    the node stays in use, start kube-proxy: see docs/services.md, \"Go back to kube-proxy\"";
+const LOAD_BALANCER_OBJECTS_MESSAGE: &str = "the EXTERNAL-IP of LoadBalancer Services, and weft's \
+    CRDs with their objects; if you remove weft from all nodes, see docs/install.md, \"Remove weft\"";
+
+/// A running feature.
+pub(crate) trait Feature: Send + Sync {
+    /// Fills in the feature's section of the status.
+    fn fill_status(&self, _status: &mut Status) {}
+
+    fn conditions(&self) -> Vec<Condition> {
+        Vec::new()
+    }
+
+    /// Writes pending state before the agent exits. The kernel keeps forwarding.
+    fn stop(&self) {}
+}
+
+/// The features that are on.
+pub(crate) type Features = Vec<Arc<dyn Feature>>;
+
+/// Removes what a feature has left on this node, whether or not it is on, and reports that.
+type Remove = fn(&Config, &mut CleanupReport) -> Result<()>;
+
+/// How `agent cleanup` removes each feature.
+pub(crate) const REMOVERS: [Remove; 4] =
+    [remove_service_proxy, remove_flow_history, remove_multicast, remove_balancer];
+
+impl Feature for ServiceProxy {
+    fn fill_status(&self, status: &mut Status) {
+        status.services = self.status();
+    }
+
+    fn conditions(&self) -> Vec<Condition> {
+        self.conditions()
+    }
+
+    fn stop(&self) {
+        self.flush_cache();
+    }
+}
+
+fn remove_service_proxy(config: &Config, report: &mut CleanupReport) -> Result<()> {
+    if weft_services::remove(config)? {
+        report.removed.push("nftables table for Services".to_owned());
+        report.left.push(NO_SERVICE_PROXY_MESSAGE.to_owned());
+    }
+    Ok(())
+}
+
+/// The web UI's data source records the flow history.
+impl Feature for WebUi {
+    fn stop(&self) {
+        self.save_history();
+    }
+}
+
+fn remove_flow_history(config: &Config, report: &mut CleanupReport) -> Result<()> {
+    if weft_diagnose::flows::history::remove(config)? {
+        report.removed.push("nftables tables of the flow history".to_owned());
+    }
+    Ok(())
+}
+
+impl Feature for Multicast {
+    fn fill_status(&self, status: &mut Status) {
+        status.multicast = Some(self.status());
+    }
+
+    fn conditions(&self) -> Vec<Condition> {
+        self.conditions()
+    }
+}
+
+fn remove_multicast(config: &Config, report: &mut CleanupReport) -> Result<()> {
+    if weft_multicast::remove(config)? {
+        report.removed.push("nftables tables for multicast".to_owned());
+    }
+    Ok(())
+}
+
+impl Feature for Balancer {
+    fn fill_status(&self, status: &mut Status) {
+        status.load_balancer = Some(self.status());
+    }
+
+    fn conditions(&self) -> Vec<Condition> {
+        self.conditions()
+    }
+
+    fn stop(&self) {
+        self.stop();
+    }
+}
+
+fn remove_balancer(config: &Config, report: &mut CleanupReport) -> Result<()> {
+    if weft_balancer::was_on(config) {
+        report.left.push(LOAD_BALANCER_OBJECTS_MESSAGE.to_owned());
+    }
+    if weft_balancer::remove(config)? {
+        report.removed.push("nftables tables of the load balancer".to_owned());
+    }
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! Starts the features that are off by default. One that is off removes what it has left.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use weft_balancer::{Balancer, BalancerInputs};
+use weft_kube::services::ServiceCatalog;
+use weft_mesh::net::PeerNet;
+use weft_multicast::{Multicast, MulticastInputs};
+use weft_overlay::Overlay;
+use weft_proto::api::Reason;
+use weft_services::{ServiceProxy, ServiceProxyInputs};
+
+use super::Wiring;
+use crate::features::{Feature, Features};
+use crate::protected::ProtectedTracker;
+
+/// The handles of the features that are on.
+pub(super) struct OptionalFeatures {
+    pub services: Option<Arc<ServiceProxy>>,
+    pub balancer: Option<Arc<Balancer>>,
+    pub multicast: Option<Multicast>,
+}
+
+impl OptionalFeatures {
+    pub(super) fn list(&self) -> Features {
+        let all = [
+            self.services.clone().map(|proxy| proxy as Arc<dyn Feature>),
+            self.balancer.clone().map(|balancer| balancer as Arc<dyn Feature>),
+            self.multicast.clone().map(|multicast| Arc::new(multicast) as Arc<dyn Feature>),
+        ];
+        all.into_iter().flatten().collect()
+    }
+}
+
+impl Wiring {
+    pub(super) fn start_multicast(&mut self) -> Result<Option<Multicast>> {
+        let inputs = MulticastInputs {
+            config: self.config.clone(),
+            events: self.kube_and_events().map(|(_, events)| events),
+            mesh: self.mesh.clone(),
+            consensus: self.consensus.clone(),
+            ipam: self.ipam.clone(),
+            node_states: self.liveness.subscribe(),
+        };
+        Multicast::start(inputs, &mut self.tasks)
+    }
+
+    /// Starts the service proxy and the load balancer, and the watches that they share.
+    pub(super) fn start_service_features(
+        &mut self,
+        overlay: &Overlay,
+        multicast: Option<Multicast>,
+    ) -> Result<OptionalFeatures> {
+        let protected = ProtectedTracker::new(
+            self.config.clone(),
+            self.kube(),
+            self.consensus.clone(),
+            overlay.addresses.clone(),
+            &self.underlay,
+        );
+        let inputs = ServiceProxyInputs {
+            config: self.config.clone(),
+            kubernetes: self.kube_and_events(),
+            consensus: self.consensus.clone(),
+            underlay: self.underlay.clone(),
+            fast_path: self.dataplane.flows(),
+            sweeper: self.dataplane.sweeper(),
+            protected: protected.subscribe(),
+        };
+        let catalog = ServiceCatalog::default();
+        let services = ServiceProxy::start(inputs, &catalog, &mut self.tasks)?;
+
+        let inputs = BalancerInputs {
+            config: self.config.clone(),
+            kubernetes: self.kube_and_events(),
+            mesh: self.mesh.clone(),
+            consensus: self.consensus.clone(),
+            ipam: self.ipam.clone(),
+            addresses: overlay.addresses.clone(),
+            dataplane: self.dataplane.clone(),
+            protected: protected.subscribe(),
+            liveness: self.liveness.clone(),
+            report_leftovers: Box::new({
+                let conditions = self.conditions.clone();
+                move |condition| conditions.set(Reason::LoadBalancerOff, condition)
+            }),
+        };
+        let balancer = Balancer::start(inputs, &catalog, &mut self.tasks)?;
+
+        if let Some(kube) = self.kube() {
+            let consensus = self.consensus.clone();
+            let api =
+                kube.watch_client().with_agent_count(move || consensus.ledger().members().count());
+            self.tasks.add(async move {
+                catalog.run(api).await;
+                std::future::pending::<()>().await;
+            });
+        }
+        self.tasks.add(protected.run(self.mesh.watch()));
+        Ok(OptionalFeatures { services, balancer, multicast })
+    }
+}
