@@ -44,7 +44,7 @@ fn member(node: u8, now: Instant) -> Core {
 }
 
 fn group_count(core: &Core) -> usize {
-    core.memberships.values().flat_map(|groups| groups.groups()).count()
+    core.memberships.values().flat_map(super::membership::PodGroups::groups).count()
 }
 
 fn planner<'a>(number: u8, core: &'a Core, detours: &'a BTreeMap<NodeId, NodeId>) -> Planner<'a> {

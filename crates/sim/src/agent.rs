@@ -1,4 +1,4 @@
-//! One run of an agent: the real components, wired together as in `agent/src/wiring.rs`.
+//! One run of an agent: the real components, wired together as in `agent/src/wiring`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

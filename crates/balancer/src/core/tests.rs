@@ -343,7 +343,7 @@ fn any_history_of_failovers_and_restarts_ends_like_a_fresh_start() {
                     world.put_service(number, &json!({"externalTrafficPolicy": policy}));
                 }
                 6 | 7 => {
-                    world.set_failed(&NODES[rng.random_range(1..4)..][..rng.random_range(0..2)])
+                    world.set_failed(&NODES[rng.random_range(1..4)..][..rng.random_range(0..2)]);
                 }
                 8 => drop(world.wait(SECOND)),
                 _ => {
