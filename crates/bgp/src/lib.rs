@@ -12,6 +12,8 @@
 mod bfd;
 mod config;
 mod connection;
+#[doc(hidden)]
+pub mod fuzz;
 mod peer;
 mod rib;
 mod routes;

@@ -9,42 +9,11 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
+use crate::fuzz::{CAPABILITIES, config, handshake, message};
 use crate::session::Session;
 use crate::wire::frame::{self, KEEPALIVE, NOTIFICATION, OPEN, ROUTE_REFRESH, UPDATE};
 use crate::wire::open::PeerOpen;
 use crate::{Attributes, Community, PeerConfig, Routes, Speaker};
-
-/// An unknown capability, an unknown address family, IPv4, IPv6 and the four-byte AS number 1.
-const CAPABILITIES: [u8; 27] =
-    [200, 1, 0, 1, 4, 9, 9, 0, 9, 1, 4, 0, 1, 0, 1, 1, 4, 0, 2, 0, 1, 65, 4, 0, 0, 0, 1];
-
-fn config() -> PeerConfig {
-    PeerConfig {
-        name: "router".into(),
-        address: "192.0.2.1:179".parse().unwrap(),
-        source: None,
-        local_asn: 2,
-        peer_asn: 1,
-        router_id: Ipv4Addr::new(192, 0, 2, 2),
-        password: None,
-        hold_time: Duration::from_secs(90),
-        multihop: false,
-        graceful_restart: None,
-        bfd: None,
-        next_hops: vec!["2001:db8::2".parse().unwrap()],
-    }
-}
-
-fn message(kind: u8, body: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    frame::write(&mut bytes, kind, body);
-    bytes
-}
-
-fn handshake(hold_time: u8) -> Vec<u8> {
-    let open = [&[4, 0, 1, 0, hold_time, 192, 0, 2, 1, 29, 2, 27], &CAPABILITIES[..]].concat();
-    [message(OPEN, &open), message(KEEPALIVE, &[])].concat()
-}
 
 /// Polls the session, checks the framing of its output, and returns the message types.
 fn drain(session: &mut Session, now: Instant) -> Vec<u8> {

@@ -6,6 +6,8 @@
 mod announcer;
 mod election;
 mod frames;
+#[doc(hidden)]
+pub mod fuzz;
 mod interfaces;
 mod message;
 mod responder;

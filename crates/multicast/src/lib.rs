@@ -11,6 +11,8 @@
 mod core;
 mod engine;
 mod exchange;
+#[doc(hidden)]
+pub mod fuzz;
 mod handle;
 mod kernel;
 mod membership;

@@ -10,8 +10,8 @@ use crate::packets::{GroupRecord, RecordKind};
 
 pub(crate) const QUERY_INTERVAL: Duration = Duration::from_secs(10);
 /// A membership ends after this many unanswered queries. A timeout would expire while the agent is paused.
-const MAX_MISSED_QUERIES: u8 = 3;
-const MAX_GROUPS: usize = 256;
+pub(crate) const MAX_MISSED_QUERIES: u8 = 3;
+pub(crate) const MAX_GROUPS: usize = 256;
 /// Maximum number of joins between two queries. A rejected join is repeated in response to the next.
 const MAX_JOINS_PER_QUERY: usize = 512;
 /// With more sources, a source-specific membership is treated as one for all sources.

@@ -12,6 +12,8 @@ mod cache;
 mod compile;
 mod connections;
 mod engine;
+#[doc(hidden)]
+pub mod fuzz;
 mod health;
 mod kube_proxy;
 mod listing;

@@ -1,5 +1,6 @@
 //! Single-hop BFD: drives the state machine with a socket and a timer.
 
+pub(crate) mod fuzz;
 mod machine;
 mod packet;
 mod socket;

@@ -6,6 +6,7 @@ mod cni;
 mod config;
 mod consensus;
 mod diagnose;
+mod dns;
 mod files;
 mod flows;
 mod ledger;
@@ -62,4 +63,10 @@ pub(crate) const ALL: &[Target] = &[
     target("captured_packet", diagnose::captured, diagnose::nflog_messages),
     target("nft_trace", diagnose::trace, diagnose::traces),
     target("kernel_lists", diagnose::dump_message, diagnose::dump_messages),
+    target("bgp", weft_bgp::fuzz::bgp_stream, weft_bgp::fuzz::bgp_seeds),
+    target("bfd", weft_bgp::fuzz::bfd_packets, weft_bgp::fuzz::bfd_seeds),
+    target("dns", dns::response, dns::responses),
+    target("igmp_mld", weft_multicast::fuzz::report, weft_multicast::fuzz::report_seeds),
+    target("election", weft_layer2::fuzz::election_frames, weft_layer2::fuzz::election_seeds),
+    target("services", weft_services::fuzz::objects, weft_services::fuzz::object_seeds),
 ];
