@@ -9,6 +9,10 @@ permissions: {}
 
 jobs:
   run:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [checks, lint, simulator, tests, kubernetes]
     runs-on: ubuntu-24.04
     # The podman and Kubernetes tests need Debian 12 and create network namespaces.
     container:
@@ -29,11 +33,21 @@ jobs:
         with:
           init-shell: none
           generate-run-shell: false
-      - run: |
+      - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        with:
+          path: |
+            /usr/local/cargo/registry
+            ~/.cache/weft
+            target
+          key: ${{ matrix.stage }}-1.95.0-${{ hashFiles('Cargo.lock', 'tests/kubernetes/build') }}
+      - env:
+          STAGE: ${{ matrix.stage }}
+        run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          bash .ci/run
+          bash .ci/run "$STAGE"
       # A separate step, because a new advisory can fail it even if the change is correct.
-      - run: make advisories
+      - if: matrix.stage == 'checks'
+        run: PATH=$PATH:~/.cache/weft/cargo-deny/bin make advisories
 
   # Builds the kubectl plugin, the only binary that runs on macOS.
   macos:

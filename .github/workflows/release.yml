@@ -35,6 +35,7 @@ jobs:
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           bash .ci/run
+          export PATH=$PATH:~/.cache/weft/cargo-deny/bin
           make advisories
           make release-check
 

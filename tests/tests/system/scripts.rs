@@ -174,6 +174,29 @@ fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
 }
 
 #[test]
+fn the_stages_that_github_runs_cover_every_step_of_ci() -> Result {
+    let make_calls = |arguments: &[&str]| -> Result<BTreeSet<String>> {
+        let machine = MockMachine::new(&[("cargo", ""), ("make", "")])?;
+        machine.run(".ci/run", arguments)?;
+        let calls = fs::read_to_string(machine.0.join("calls"))?;
+        Ok(calls.lines().filter(|line| line.starts_with("make ")).map(String::from).collect())
+    };
+    let workflow: Value =
+        serde_saphyr::from_str(&fs::read_to_string(manifest::path(".github/workflows/ci.yml"))?)?;
+    let stages: Vec<String> =
+        serde_json::from_value(workflow["jobs"]["run"]["strategy"]["matrix"]["stage"].clone())?;
+    let mut in_stages = BTreeSet::from(["make build-tests".to_owned()]);
+    for stage in &stages {
+        in_stages.extend(make_calls(&[stage])?);
+        let failing = MockMachine::new(&[("cargo", ""), ("make", "exit 1")])?;
+        ensure!(failing.run(".ci/run", &[stage]).is_err(), "a failure of {stage} is ignored");
+    }
+    ensure!(in_stages == make_calls(&[])?, "{in_stages:?}");
+    ensure!(make_calls(&["checks", "typo"]).is_err(), "an unknown stage was accepted");
+    Ok(())
+}
+
+#[test]
 fn the_release_check_runs_all_checks_and_fails_if_one_fails() -> Result {
     let checks = ["upgrade", "mutants", "release"];
     let machine = MockMachine::new(&[("make", "")])?;
