@@ -4,6 +4,7 @@
 #   make build                    the same, plus the kubectl plugin and the tools for tests
 #   make test                     run all tests, including those with real packets (root or sudo);
 #                                 ARGS="faults:: chaos::" selects tests by name
+#   make smoke                    send real packets through every feature, on the build of test-quick
 #   make test-quick ARGS=policy::   run system tests on an unoptimized, incremental build
 #   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run
 #   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
@@ -84,7 +85,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-memory bench-multicast release-check test-kernels test-quick build-tests bpf bpf-check
+.PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-memory bench-multicast release-check test-kernels test-quick smoke build-tests bpf bpf-check
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -135,6 +136,16 @@ test-quick:
 	@cd target/$(TRIPLE)/release && ln -f agent weft kubectl-weft e2e-server weft-image $(WEFT_BIN_DIR)
 	@skip=$$(bash tests/unsupported) && \
 	    bash tests/run.sh 'cargo test $(QUICK) --test system' $(ARGS) $$skip
+
+SMOKE := lab::three_nodes_six_pods dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
+    egress::only_listed_destinations fast_path::both_families first_packet::tcp::one_port \
+    policy::every_field_and_every_pair service_proxy::frontends::every_client \
+    load_balancer::forwarding::every_client load_balancer::egress::only_selected_pods \
+    load_balancer::bgp::connections_survive_when_bird multicast::delivery::every_size \
+    flow_history::the_dialed_address takeover::flannel_pods_migrate \
+    ipv6_only::a_host_port detours::no_packet_is_relayed_twice diagnose::test::passes_on_a_healthy_cluster
+smoke:
+	@$(MAKE) --no-print-directory test-quick ARGS="$(SMOKE)"
 
 test-encryption: IN_VM := encryption:: nat::with_encryption addresses_move_with_encryption groups_work_with_encryption
 test-cards: IN_VM := fast_path::cards
