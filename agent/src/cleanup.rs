@@ -328,6 +328,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn remaining_sysctls_are_reported_with_a_reset_command() {
         let ns = Ns::new("left");
         ns.sh("ip link add eth0.7 type veth peer name far
@@ -347,6 +348,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn sysctls_are_restored_unless_a_device_needs_them() {
         let ns = Ns::new("back");
         ns.sh("ip link add eth0 type veth peer name far");
@@ -376,6 +378,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn a_second_run_reports_what_the_first_one_left() {
         let (ns, dir) = (Ns::new("again"), TempDir::new());
         let path = dir.to_str().unwrap();

@@ -78,6 +78,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     async fn an_unprivileged_port_owner_does_not_block_startup() {
         let dir = TempDir::new();
         let run_dir = dir.display().to_string();

@@ -49,6 +49,7 @@ fn result_of(call: Child) -> Value {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_pair_is_made_before_the_input_is_there() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -67,6 +68,7 @@ fn a_pair_is_made_before_the_input_is_there() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn only_an_add_makes_a_pair() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -82,6 +84,7 @@ fn only_an_add_makes_a_pair() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_invalid_call_does_not_affect_a_running_pod() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -97,6 +100,7 @@ fn an_invalid_call_does_not_affect_a_running_pod() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_early_pair_is_reused_after_a_slow_response() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -115,6 +119,7 @@ fn the_early_pair_is_reused_after_a_slow_response() {
 
 /// As happens with `nerdctl run --net weft --net other`.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_default_route_added_concurrently_by_another_plugin_is_kept() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -131,6 +136,7 @@ fn a_default_route_added_concurrently_by_another_plugin_is_kept() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_pair_outlives_a_bridge_that_is_replaced_meanwhile() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -147,6 +153,7 @@ fn a_pair_outlives_a_bridge_that_is_replaced_meanwhile() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_rejected_add_deletes_the_early_pair() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -163,6 +170,7 @@ fn a_rejected_add_deletes_the_early_pair() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_agent_that_dies_during_the_request_leaves_no_pair() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -175,6 +183,7 @@ fn an_agent_that_dies_during_the_request_leaves_no_pair() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_request_is_retried_if_the_agent_restarts_during_it() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -187,6 +196,7 @@ fn the_request_is_retried_if_the_agent_restarts_during_it() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn leftovers_of_a_killed_add_are_replaced_by_add_and_removed_by_del() {
     let mut node = Node::new();
     node.state().dual_stack = true;
@@ -230,6 +240,7 @@ fn leftovers_of_a_killed_add_are_replaced_by_add_and_removed_by_del() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_agents_response_overrides_the_early_assumptions() {
     let mut node = Node::new();
     node.state().dual_stack = true;

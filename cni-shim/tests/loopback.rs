@@ -55,6 +55,7 @@ impl Drop for Pod {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn lo_comes_up_without_an_agent() {
     let pod = Pod::new();
     let netns = format!("/run/netns/{}", pod.name);

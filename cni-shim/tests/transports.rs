@@ -57,6 +57,7 @@ fn fill_accept_queue(path: &Path) -> Vec<UnixStream> {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn tcp_is_used_only_if_there_is_no_socket_file() {
     let node = Node::new();
     // Over TCP the agent reports that it is not ready, which shows which listener responded.
@@ -133,6 +134,7 @@ fn with_unprivileged_listener<T>(node: &Node, meanwhile: impl FnOnce() -> T) -> 
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_unprivileged_listener_on_the_agents_port_receives_nothing() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -149,6 +151,7 @@ fn an_unprivileged_listener_on_the_agents_port_receives_nothing() {
 
 /// As after a reboot, which clears the run directory.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_request_is_retried_until_the_token_exists() {
     let mut node = Node::new();
     let pod = node.pod();

@@ -13,6 +13,7 @@ use weft_proto::names::{POD_GROUP, READY_FILE, bridge_mac, format_mac, host_ifna
 const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn results_of_every_version() {
     let mut node = Node::new();
     for version in VERSIONS {
@@ -54,6 +55,7 @@ fn results_of_every_version() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn pods_reach_each_other_and_the_host_veth_is_configured() {
     let mut node = Node::new();
     node.state().dual_stack = true;
@@ -109,6 +111,7 @@ fn pods_reach_each_other_and_the_host_veth_is_configured() {
 
 /// Some nodes disable forwarding and IPv6 on new links by default.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn pods_are_reached_on_a_hardened_node() {
     let mut node = Node::new();
     node.state().dual_stack = true;
@@ -125,6 +128,7 @@ fn pods_are_reached_on_a_hardened_node() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn add_succeeds_if_the_node_has_lost_its_source_address() {
     let mut node = Node::new();
     node.state().dual_stack = true;
@@ -140,6 +144,7 @@ fn add_succeeds_if_the_node_has_lost_its_source_address() {
 
 /// Without one, glibc assumes that the pod has no IPv6, and does not resolve `localhost` to `::1`.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_ipv4_only_pod_has_an_ipv6_link_local_address() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -151,6 +156,7 @@ fn an_ipv4_only_pod_has_an_ipv6_link_local_address() {
 
 /// gVisor removes the address and reads packets directly, so the kernel must not respond to them.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_removed_ipv6_address_is_no_longer_local() {
     let mut node = Node::new();
     node.state().dual_stack = true;
@@ -163,6 +169,7 @@ fn a_removed_ipv6_address_is_no_longer_local() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn add_and_del_are_idempotent() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -188,6 +195,7 @@ fn add_and_del_are_idempotent() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_failed_repeated_add_does_not_affect_a_running_pod() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -198,6 +206,7 @@ fn a_failed_repeated_add_does_not_affect_a_running_pod() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn leftovers_are_replaced_and_foreign_interfaces_are_not() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -225,6 +234,7 @@ fn leftovers_are_replaced_and_foreign_interfaces_are_not() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_failed_add_leaves_nothing() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -261,6 +271,7 @@ fn a_failed_add_leaves_nothing() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_agents_rejections_reach_the_runtime() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -283,6 +294,7 @@ fn the_agents_rejections_reach_the_runtime() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn del_without_the_agent_leaves_only_a_release_marker() {
     let mut node = Node::new();
     node.state().dual_stack = true;
@@ -317,6 +329,7 @@ fn del_without_the_agent_leaves_only_a_release_marker() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn del_with_a_hanging_agent_is_bounded() {
     let mut node = Node::new();
     let clean = node.kernel();
@@ -328,6 +341,7 @@ fn del_with_a_hanging_agent_is_bounded() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn second_interfaces() {
     let mut node = Node::new();
     let (pod, peer, foreign) = (node.pod(), node.pod(), node.pod());
@@ -358,6 +372,7 @@ fn second_interfaces() {
 
 /// Multus removes it if another network of the pod has `default-route`.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_pod_cidr_stays_routed_when_the_default_route_is_removed() {
     let mut node = Node::new();
     node.state().dual_stack = true;
@@ -374,6 +389,7 @@ fn the_pod_cidr_stays_routed_when_the_default_route_is_removed() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn chaining_keeps_the_earlier_result() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -387,6 +403,7 @@ fn chaining_keeps_the_earlier_result() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn ports_bandwidth_mtu_and_routes() {
     let mut node = Node::new();
     let (pod, fast) = (node.pod(), node.pod());
@@ -432,6 +449,7 @@ fn ports_bandwidth_mtu_and_routes() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn check_sees_what_is_missing() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -484,6 +502,7 @@ fn check_sees_what_is_missing() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn del_succeeds_with_an_invalid_configuration() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -497,6 +516,7 @@ fn del_succeeds_with_an_invalid_configuration() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn status_gc_and_version() {
     let mut node = Node::new();
     node.call("STATUS").conf("cniVersion", json!("1.0.0")).fails(1);
@@ -536,6 +556,7 @@ fn status_gc_and_version() {
 
 /// Otherwise the kubelet would mark the Node NotReady, and Kubernetes would evict its pods.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_node_that_has_served_pods_stays_ready_without_its_agent() {
     let mut node = Node::new();
     node.wait_status_ok();
@@ -556,6 +577,7 @@ fn a_node_that_has_served_pods_stays_ready_without_its_agent() {
 
 /// `RUN_DIR` may have been full, or emptied by other software.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn running_pods_make_status_succeed_without_the_ready_marker() {
     let mut node = Node::new();
     let pod = node.pod();
@@ -568,6 +590,7 @@ fn running_pods_make_status_succeed_without_the_ready_marker() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn bad_calls_change_nothing() {
     let mut node = Node::new();
     let pod = node.pod();

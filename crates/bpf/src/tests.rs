@@ -57,6 +57,7 @@ impl RunDir {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_bundle_loads_without_a_link_that_cannot_be_attached() {
     let (mut bundle, missing_device) = (bundle(0), i32::MAX.cast_unsigned());
     bundle.add_tcx_program("test", &program(&[SET_R0, EXIT]), missing_device, TcxHook::Ingress);
@@ -65,11 +66,13 @@ fn a_bundle_loads_without_a_link_that_cannot_be_attached() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_bundle_loads_without_btf_that_the_kernel_rejects() {
     assert_eq!(load(&bundle(0).finish(b"not BTF")).fds.unwrap().len(), 2);
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_rejected_program_reports_the_end_of_the_verifier_log() {
     for length in [1, 2000] {
         let outcome = load(&rejected_bundle(length));
@@ -81,6 +84,7 @@ fn a_rejected_program_reports_the_end_of_the_verifier_log() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_rejected_optional_program_reports_the_verifier_log() {
     let (dir, mut bundle) = (RunDir::new(), bundle(0));
     bundle.add_tcx_program("faulty", &program(&[EXIT]), i32::MAX.cast_unsigned(), TcxHook::Egress);
@@ -93,6 +97,7 @@ fn a_rejected_optional_program_reports_the_verifier_log() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_plugin_passes_the_verifier_log_to_the_agent() {
     let (dir, bundle) = (RunDir::new(), rejected_bundle(2000));
     dir.request(&bundle, 0o600).unwrap();
@@ -102,6 +107,7 @@ fn the_plugin_passes_the_verifier_log_to_the_agent() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_agent_of_an_earlier_release_gets_a_reply_without_the_log() {
     let (dir, current, mut earlier) = (RunDir::new(), rejected_bundle(1), Writer::default());
     attrs(&current)
@@ -114,6 +120,7 @@ fn an_agent_of_an_earlier_release_gets_a_reply_without_the_log() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_root_owned_request_is_served_once_and_matched_to_its_bundle() {
     let dir = RunDir::new();
     let (good, bad) = (bundle(0).finish(&[]), bundle(7).finish(&[]));

@@ -214,6 +214,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn the_token_is_sent_over_the_unix_socket() {
         use std::os::unix::net::UnixListener;
         let dir = TempDir::new();

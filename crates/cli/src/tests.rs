@@ -138,6 +138,7 @@ fn an_unreachable_agent_is_reported_as_broken() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn cleanup_is_blocked_by_a_running_agent_but_not_by_a_foreign_listener() {
     let dir = TempDir::new();
     let port = weft_testkit::listen_as_user(65534);

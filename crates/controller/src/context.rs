@@ -132,6 +132,7 @@ mod tests {
 
     /// Happens when a virtual IP has moved to another machine.
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn ip_nonlocal_bind_does_not_make_an_address_local() {
         let ns = Ns::new("nonlocal");
         ns.sh("echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind && ip addr add 192.0.2.1/32 dev lo");

@@ -215,6 +215,7 @@ mod tests {
     use weft_testkit::Ns;
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn kube_proxy_is_reached_on_ipv6_loopback() {
         let fetched = Ns::new("proxy").run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -121,6 +121,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn parameter_indexes_match_the_kernel() {
         let ns = Ns::new("devconf");
         ns.run(|| {

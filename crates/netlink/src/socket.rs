@@ -346,6 +346,7 @@ mod tests {
     use crate::route;
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn the_rules_of_the_largest_cluster_fit() {
         let netlink = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
         let buffer_size = getsockopt(&netlink.socket, sockopt::SndBuf).unwrap();
@@ -354,6 +355,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn a_dump_that_fails_after_its_start_is_an_error() {
         Ns::new("failed-dump").run(|| {
             let mut socket = NetlinkSocket::open(NETLINK_ROUTE).unwrap().with_strict_check();

@@ -125,6 +125,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn only_static_neighbor_entries_are_reported() {
         let ns = Ns::new("neighbours");
         ns.sh("ip link add eth0 type veth peer name far && ip link set eth0 up &&

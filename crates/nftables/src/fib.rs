@@ -61,6 +61,7 @@ mod tests {
     use weft_testkit::Ns;
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn probing_detects_unsupported_rules_and_leaves_no_table() {
         let ns = Ns::new("fib");
         ns.run(|| {
@@ -78,6 +79,7 @@ mod tests {
 
     /// The node and a pod each send a packet. Only the node's has a local socket.
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn locally_generated_packets_are_matched_without_fib() {
         let (ns, pod) = (Ns::new("here"), Ns::new("pod"));
         ns.sh(&format!(

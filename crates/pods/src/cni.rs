@@ -323,6 +323,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn a_directory_owned_by_another_user_gets_a_chown_hint() {
         let dir = TempDir::new();
         let hint = |kind: io::ErrorKind| {

@@ -292,6 +292,7 @@ fn resolve_targets(elements: &BTreeMap<Key, Value>) -> BTreeMap<Key, BTreeSet<St
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn incremental_updates_equal_a_fresh_start_and_the_kernel_accepts_them() {
     let ns = Ns::new("services");
     let (mut rng, mut table) = (StdRng::seed_from_u64(36), Table::default());

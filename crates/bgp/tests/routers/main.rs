@@ -20,8 +20,17 @@ const FIRST_PREFIXES: [&str; 2] = ["198.18.0.0/32", "2001:db8:1::/128"];
 
 macro_rules! test_both_routers {
     ($($name:ident),*) => {
-        mod bird { $(#[test] fn $name() { super::$name(super::Router::Bird) })* }
-        mod frr { $(#[test] fn $name() { super::$name(super::Router::Frr) })* }
+        test_both_routers!(bird, Bird: $($name),*);
+        test_both_routers!(frr, Frr: $($name),*);
+    };
+    ($module:ident, $router:ident: $($name:ident),*) => {
+        mod $module {$(
+            #[test]
+            #[cfg_attr(debug_assertions, ignore = "needs root")]
+            fn $name() {
+                super::$name(super::Router::$router)
+            }
+        )*}
     };
 }
 
@@ -162,6 +171,7 @@ fn bfd_removes_the_routes_of_a_frozen_speaker(router: Router) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn bfd_sessions_share_the_port_and_fail_separately() {
     let second = PeerConfig { address: "192.0.2.11:179".parse().unwrap(), ..ipv4_peer() };
     let source = PeerConfig { source: "192.0.2.12".parse().ok(), ..ipv4_peer() };
@@ -186,6 +196,7 @@ fn bfd_sessions_share_the_port_and_fail_separately() {
 
 /// A four-byte AS_PATH is malformed for such a router (metallb#491).
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn announces_to_a_router_without_four_byte_as_numbers() {
     for (local_asn, visible_asn) in [(65002, 65002), (4_200_000_002, 23456)] {
         let visible = PeerConfig { local_asn: visible_asn, ..ipv4_peer() };
@@ -198,6 +209,7 @@ fn announces_to_a_router_without_four_byte_as_numbers() {
 
 /// IPv4 must work if the router (cilium#30367) or the node (kube-vip#1682) lacks IPv6.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn announces_ipv4_when_ipv6_is_unavailable() {
     let peer = PeerConfig { graceful_restart: RESTART_TIME, ..ipv4_peer() };
     let lab = Lab::new(Router::Bird, from_ref(&peer), |config| {
@@ -212,6 +224,7 @@ fn announces_ipv4_when_ipv6_is_unavailable() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn announces_again_after_the_router_restarts() {
     let mut lab = Lab::announce(Router::Bird, &ipv4_peer(), &routes(2));
     lab.cli("disable bgp1 \"maintenance\"", "");

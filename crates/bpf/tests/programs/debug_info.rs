@@ -5,6 +5,7 @@ use weft_bpf::{build_bundle, load};
 use crate::harness::{CONFIG, in_namespace};
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_verifier_log_of_a_rejected_program_shows_its_source_lines() {
     const CALL_MAP_LOOKUP: [u8; 8] = [0x85, 0, 0, 0, 1, 0, 0, 0];
     let mut bundle = build_bundle(CONFIG);

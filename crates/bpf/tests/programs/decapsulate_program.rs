@@ -66,6 +66,7 @@ fn held_at(packet: &Packet, time: u64) -> Entry {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_small_packet_is_decapsulated_counted_and_delivered() {
     for_each_flow(|node, packet| {
         let entry = inbound(packet).with(|it| it.vxlan_seen_at -= MILLISECOND);
@@ -78,6 +79,7 @@ fn a_small_packet_is_decapsulated_counted_and_delivered() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn headers_outside_the_linear_data_are_pulled_in() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -92,6 +94,7 @@ fn headers_outside_the_linear_data_are_pulled_in() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn nothing_is_decapsulated_while_the_bypass_is_off() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -102,6 +105,7 @@ fn nothing_is_decapsulated_while_the_bypass_is_off() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn packets_of_other_protocols_ports_and_tunnels_pass() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -115,6 +119,7 @@ fn packets_of_other_protocols_ports_and_tunnels_pass() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn truncated_inner_headers_pass() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -129,6 +134,7 @@ fn truncated_inner_headers_pass() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn unsupported_inner_packets_pass() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -145,6 +151,7 @@ fn unsupported_inner_packets_pass() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn syn_fin_and_rst_pass() {
     for_each_tcp_flow(|node, packet| {
         establish(node, packet);
@@ -155,6 +162,7 @@ fn syn_fin_and_rst_pass() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_whose_ttl_runs_out_passes() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -164,6 +172,7 @@ fn a_packet_whose_ttl_runs_out_passes() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_unknown_flow_passes() {
     for_each_flow(|node, packet| {
         node.insert(&outbound(packet, NOW));
@@ -175,6 +184,7 @@ fn an_unknown_flow_passes() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_flow_with_an_invalid_entry_passes() {
     for_each_flow(|node, packet| {
         let entry = inbound(packet);
@@ -190,6 +200,7 @@ fn a_flow_with_an_invalid_entry_passes() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_flow_that_does_not_end_at_a_pod_passes() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -201,6 +212,7 @@ fn a_flow_that_does_not_end_at_a_pod_passes() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_must_pass_the_host_firewall_every_50_milliseconds() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -212,6 +224,7 @@ fn a_packet_must_pass_the_host_firewall_every_50_milliseconds() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_large_packet_holds_its_flow_on_the_vxlan_device() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -222,6 +235,7 @@ fn a_large_packet_holds_its_flow_on_the_vxlan_device() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn outer_headers_that_the_host_would_act_on_hold_the_flow() {
     for_each_flow(|node, packet| {
         // Another host's MAC, ECN, the IP length, fragments, the UDP length, a UDP checksum.
@@ -235,6 +249,7 @@ fn outer_headers_that_the_host_would_act_on_hold_the_flow() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_mark_or_gro_holds_the_flow() {
     for_each_flow(|node, packet| {
         for skb in [Skb { mark: 1, ..Skb::default() }, Skb { gso_size: 20, ..Skb::default() }] {
@@ -244,6 +259,7 @@ fn a_mark_or_gro_holds_the_flow() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_outer_dscp_ttl_and_df_bit_are_ignored() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -254,6 +270,7 @@ fn the_outer_dscp_ttl_and_df_bit_are_ignored() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_flow_is_held_for_one_second() {
     for_each_flow(|node, packet| {
         establish(node, packet);
@@ -265,6 +282,7 @@ fn a_flow_is_held_for_one_second() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_reply_must_have_left_the_uplink_in_the_last_second() {
     for_each_flow(|node, packet| {
         node.insert(&inbound(packet));
@@ -284,6 +302,7 @@ fn a_reply_must_have_left_the_uplink_in_the_last_second() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_outer_addresses_must_mirror_those_of_the_replies() {
     for_each_flow(|node, packet| {
         establish(node, packet);

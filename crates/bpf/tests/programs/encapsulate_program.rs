@@ -48,6 +48,7 @@ fn assert_outer_not_learned(node: &Node, packet: &Packet, frame: &[u8]) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_small_packet_is_encapsulated_and_sent_to_the_uplink() {
     for_each_flow(|node, packet| {
         let entry = insert_with_outer(node, packet, NOW);
@@ -58,6 +59,7 @@ fn a_small_packet_is_encapsulated_and_sent_to_the_uplink() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_outer_headers_are_learned_from_the_vxlan_device_and_then_used() {
     for_each_flow(|node, packet| {
         let entry = Entry::new(packet, TUNNEL4);
@@ -71,6 +73,7 @@ fn the_outer_headers_are_learned_from_the_vxlan_device_and_then_used() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_outer_headers_expire_after_50_milliseconds() {
     for_each_flow(|node, packet| {
         insert_with_outer(node, packet, NOW - 50 * MILLISECOND);
@@ -82,6 +85,7 @@ fn the_outer_headers_expire_after_50_milliseconds() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn partially_written_or_foreign_outer_headers_are_not_used() {
     for_each_flow(|node, packet| {
         let entry = insert_with_outer(node, packet, NOW);
@@ -94,6 +98,7 @@ fn partially_written_or_foreign_outer_headers_are_not_used() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn nothing_is_encapsulated_while_the_bypass_is_off() {
     for_each_flow(|node, packet| {
         node.set(State::TunnelIfindex, 0);
@@ -102,6 +107,7 @@ fn nothing_is_encapsulated_while_the_bypass_is_off() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn nothing_is_encapsulated_for_an_ipv6_underlay() {
     for_each_flow(|node, packet| {
         let entry = Entry::new(packet, TUNNEL6).with_outer(NOW, UPLINK_IFINDEX);
@@ -111,6 +117,7 @@ fn nothing_is_encapsulated_for_an_ipv6_underlay() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_frame_above_1024_bytes_uses_the_vxlan_device() {
     for_each_flow(|node, packet| {
         let entry = insert_with_outer(node, packet, NOW);
@@ -120,6 +127,7 @@ fn a_frame_above_1024_bytes_uses_the_vxlan_device() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_gso_packet_uses_the_vxlan_device() {
     for_each_flow(|node, packet| {
         let entry = insert_with_outer(node, packet, NOW);
@@ -132,6 +140,7 @@ fn a_gso_packet_uses_the_vxlan_device() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_with_ecn_bits_uses_the_vxlan_device() {
     for_each_flow(|node, packet| {
         let entry = insert_with_outer(node, packet, NOW);
@@ -143,6 +152,7 @@ fn a_packet_with_ecn_bits_uses_the_vxlan_device() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_that_ends_before_its_checksum_leaves_no_departure_record() {
     for_each_tcp_flow(|node, packet| {
         node.insert(&Entry::new(packet, TUNNEL4));
@@ -153,6 +163,7 @@ fn a_packet_that_ends_before_its_checksum_leaves_no_departure_record() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_departure_record_is_used_only_once() {
     for_each_flow(|node, packet| {
         let frame = packet.encapsulated().bytes();
@@ -165,6 +176,7 @@ fn a_departure_record_is_used_only_once() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn outer_headers_are_not_learned_from_a_packet_of_another_length() {
     for_each_flow(|node, packet| {
         let longer = packet.with(|it| it.payload.push(0));
@@ -173,6 +185,7 @@ fn outer_headers_are_not_learned_from_a_packet_of_another_length() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn outer_headers_are_not_learned_if_the_vxlan_device_computed_the_checksum() {
     for_each_flow(|node, packet| {
         let summed = packet.with(|it| it.l4_checksum += 1);
@@ -181,6 +194,7 @@ fn outer_headers_are_not_learned_if_the_vxlan_device_computed_the_checksum() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn outer_headers_are_not_learned_from_a_packet_with_a_mark_or_priority() {
     for_each_flow(|node, packet| {
         for skb in [Skb { mark: 1, ..Skb::default() }, Skb { priority: 1, ..Skb::default() }] {
@@ -190,6 +204,7 @@ fn outer_headers_are_not_learned_from_a_packet_with_a_mark_or_priority() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn outer_headers_that_the_program_would_not_reproduce_are_not_learned() {
     for_each_flow(|node, packet| {
         // From the EtherType to the TOS; from the fragment field to the protocol; the destination

@@ -78,6 +78,7 @@ fn from_port(request: &Packet, port: u16) -> Packet {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_tcp_connection_passes_through_the_states_of_conntrack() {
     use ConnectionState::*;
     for_each_request(&[TCP], |node, table, request| {
@@ -100,6 +101,7 @@ fn a_tcp_connection_passes_through_the_states_of_conntrack() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_reused_slot_adds_its_connection_to_the_totals() {
     for_each_request(&[TCP], |node, table, request| {
         let packets = [request.clone(), first_reply(request), segment(request, RST, 101, 0)];
@@ -121,6 +123,7 @@ fn a_reused_slot_adds_its_connection_to_the_totals() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_new_connection_needs_recent_paths_in_both_directions() {
     for_each_request(&[TCP, UDP], |node, table, request| {
         let paths = [request_path(request, 0, request), reply_path(request, EGRESS_IFINDEX)];
@@ -140,6 +143,7 @@ fn a_new_connection_needs_recent_paths_in_both_directions() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_syn_whose_mss_may_need_clamping_takes_the_slow_path() {
     for_each_request(&[TCP], |node, _, request| {
         let largest = (POD_MTU + 14 - request.l4_offset() - 20) as u16;
@@ -151,6 +155,7 @@ fn a_syn_whose_mss_may_need_clamping_takes_the_slow_path() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_that_needs_the_slow_path_waits_for_a_handover() {
     let causes: [fn(&Node, Packet) -> Packet; 3] = [
         |_, packet| Packet { ttl: 1, ..packet },
@@ -175,6 +180,7 @@ fn a_packet_that_needs_the_slow_path_waits_for_a_handover() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn without_an_agent_only_known_connections_are_forwarded() {
     for_each_request(&[TCP, UDP], |node, _, request| {
         assert_forwarded(node, request);
@@ -186,6 +192,7 @@ fn without_an_agent_only_known_connections_are_forwarded() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_service_is_translated_once_its_chosen_endpoint_has_a_path() {
     for_each_request(&[TCP, UDP], |node, _, to_endpoint| {
         // Adding 3 to the address and 7 to the port lowers the checksum by 10.
@@ -209,6 +216,7 @@ fn a_service_is_translated_once_its_chosen_endpoint_has_a_path() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_path_is_learned_only_from_a_selected_packet_that_no_rule_has_changed() {
     const INGRESS_IFINDEX: u32 = 5;
     for_each_request(&[TCP, UDP], |node, _, request| {

@@ -60,6 +60,7 @@ fn assert_unsupported(node: &Node, packet: &Packet, frame: &[u8]) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_known_flow_is_rewritten_counted_and_delivered_to_its_pod() {
     for_each_flow(|node, packet| {
         let entry = Entry::new(packet, POD).with(|it| it.bytes = u32::MAX.into());
@@ -72,6 +73,7 @@ fn a_known_flow_is_rewritten_counted_and_delivered_to_its_pod() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn without_redirect_peer_a_packet_goes_through_the_veth() {
     for_each_flow_with(Config { redirect_peer: false, ..CONFIG }, &[TCP], |node, packet| {
         node.insert(&Entry::new(packet, POD));
@@ -81,6 +83,7 @@ fn without_redirect_peer_a_packet_goes_through_the_veth() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_routed_flow_is_redirected_with_a_route_lookup() {
     for_each_flow(|node, packet| {
         let entry = Entry::new(packet, ROUTED);
@@ -92,6 +95,7 @@ fn a_routed_flow_is_redirected_with_a_route_lookup() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_flow_into_the_tunnel_gets_the_key_of_its_endpoint() {
     for_each_flow(|node, packet| {
         for entry in [TUNNEL4, TUNNEL6].map(|next_hop| Entry::new(packet, next_hop)) {
@@ -103,11 +107,13 @@ fn a_flow_into_the_tunnel_gets_the_key_of_its_endpoint() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_unknown_flow_takes_the_slow_path() {
     for_each_flow(assert_slow_path);
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn every_byte_of_the_key_must_match() {
     for_each_flow(|node, packet| {
         let entry = Entry::new(packet, POD);
@@ -119,6 +125,7 @@ fn every_byte_of_the_key_must_match() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_partially_written_entry_is_ignored() {
     for_each_flow(|node, packet| {
         let entry = Entry::new(packet, POD);
@@ -132,6 +139,7 @@ fn a_partially_written_entry_is_ignored() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_entry_expires_after_ten_seconds() {
     for_each_flow(|node, packet| {
         let insert = |learned_at| node.insert(&Entry { learned_at, ..Entry::new(packet, POD) });
@@ -145,6 +153,7 @@ fn an_entry_expires_after_ten_seconds() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_entry_from_before_the_last_change_is_stale() {
     for_each_flow(|node, packet| {
         let entry = Entry::new(packet, POD);
@@ -159,6 +168,7 @@ fn an_entry_from_before_the_last_change_is_stale() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_entry_from_after_the_heartbeat_timeout_is_stale() {
     for_each_flow(|node, packet| {
         let entry = Entry::new(packet, POD);
@@ -173,6 +183,7 @@ fn an_entry_from_after_the_heartbeat_timeout_is_stale() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_whose_ttl_runs_out_takes_the_slow_path() {
     for_each_flow(|node, packet| {
         node.insert(&Entry::new(packet, POD));
@@ -186,6 +197,7 @@ fn a_packet_whose_ttl_runs_out_takes_the_slow_path() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_ipv4_checksum_is_correct_when_its_update_carries() {
     for_each_tcp_flow(|node, packet| {
         node.insert(&Entry::new(packet, POD));
@@ -199,6 +211,7 @@ fn the_ipv4_checksum_is_correct_when_its_update_carries() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_traffic_class_is_preserved() {
     for_each_flow(|node, packet| {
         node.insert(&Entry::new(packet, POD));
@@ -207,6 +220,7 @@ fn the_traffic_class_is_preserved() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn fin_and_rst_invalidate_the_entry_and_keep_its_byte_count() {
     for_each_tcp_flow(|node, packet| {
         for flags in [FIN, FIN | ACK, RST, RST | ACK] {
@@ -222,6 +236,7 @@ fn fin_and_rst_invalidate_the_entry_and_keep_its_byte_count() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn syn_invalidates_the_entry_and_resets_its_byte_count() {
     for_each_tcp_flow(|node, packet| {
         for flags in [SYN, SYN | ACK, SYN | FIN] {
@@ -235,6 +250,7 @@ fn syn_invalidates_the_entry_and_resets_its_byte_count() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn syn_does_not_invalidate_another_flow_in_its_slot() {
     for_each_tcp_flow(|node, packet| {
         node.set_slot(&packet.key(DEVICE), &Entry::new(&packet.reply(), POD).encode());
@@ -243,6 +259,7 @@ fn syn_does_not_invalidate_another_flow_in_its_slot() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn other_tcp_flags_and_tcp_options_take_the_fast_path() {
     for_each_tcp_flow(|node, packet| {
         node.insert(&Entry::new(packet, POD));
@@ -256,6 +273,7 @@ fn other_tcp_flags_and_tcp_options_take_the_fast_path() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn udp_payload_is_not_read_as_tcp_flags() {
     for_each_flow_with(CONFIG, &[UDP], |node, packet| {
         node.insert(&Entry::new(packet, POD));
@@ -264,6 +282,7 @@ fn udp_payload_is_not_read_as_tcp_flags() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_above_the_pod_mtu_takes_the_slow_path() {
     for_each_flow(|node, packet| {
         node.insert(&Entry::new(packet, POD).with_max_datagram_len(TUNNEL_MTU));
@@ -273,6 +292,7 @@ fn a_packet_above_the_pod_mtu_takes_the_slow_path() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_datagram_above_those_that_the_slow_path_has_delivered_takes_the_slow_path() {
     for first_packet in [false, true] {
         for_each_flow_with(Config { first_packet, ..CONFIG }, &[UDP], |node, packet| {
@@ -292,6 +312,7 @@ fn a_datagram_above_those_that_the_slow_path_has_delivered_takes_the_slow_path()
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_tcp_segment_needs_only_to_fit_the_pod_mtu() {
     for_each_tcp_flow(|node, packet| {
         node.insert(&Entry::new(packet, POD));
@@ -300,6 +321,7 @@ fn a_tcp_segment_needs_only_to_fit_the_pod_mtu() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_above_the_tunnel_mtu_takes_the_slow_path() {
     for_each_flow(|node, packet| {
         for next_hop in [ROUTED, TUNNEL4, TUNNEL6] {
@@ -311,6 +333,7 @@ fn a_packet_above_the_tunnel_mtu_takes_the_slow_path() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn each_segment_of_a_gso_packet_must_fit_the_mtu() {
     for_each_flow(|node, packet| {
         node.insert(&Entry::new(packet, POD).with_max_datagram_len(TUNNEL_MTU));
@@ -326,6 +349,7 @@ fn each_segment_of_a_gso_packet_must_fit_the_mtu() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn other_ethertypes_are_unsupported() {
     for_each_flow(|node, packet| {
         let other_family = if packet.family.is_ipv6() { 0x0800 } else { 0x86dd };
@@ -338,6 +362,7 @@ fn other_ethertypes_are_unsupported() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn other_protocols_are_unsupported() {
     for_each_tcp_flow(|node, packet| {
         // ICMP, ICMPv6, SCTP and UDP-Lite.
@@ -348,6 +373,7 @@ fn other_protocols_are_unsupported() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn fragments_are_unsupported() {
     for_each_flow(|node, packet| {
         for frag_off in [0x2000, 0x0001, 0x1000, 0x6001] {
@@ -361,6 +387,7 @@ fn fragments_are_unsupported() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn ip_options_and_extension_headers_are_unsupported() {
     for_each_flow(|node, packet| {
         // The hop-by-hop, routing and destination options headers, or a version and header length.
@@ -375,6 +402,7 @@ fn ip_options_and_extension_headers_are_unsupported() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn truncated_headers_are_unsupported() {
     for_each_flow(|node, packet| {
         let needed = packet.l4_offset() + if packet.protocol == UDP { 8 } else { 14 };

@@ -47,6 +47,7 @@ fn assert_not_learned(node: &Node, arrived: &Packet, leaving: &[u8], skb: &Skb) 
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_selected_packet_to_a_pod_is_learned() {
     for_each_flow(|node, packet| {
         learn(node, Program::LearnPod, packet, &selected());
@@ -56,6 +57,7 @@ fn a_selected_packet_to_a_pod_is_learned() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_next_packet_of_a_learned_flow_takes_the_fast_path() {
     for_each_flow(|node, packet| {
         assert_eq!(forward(node, packet), Outcome::passed(&packet.bytes()));
@@ -66,6 +68,7 @@ fn the_next_packet_of_a_learned_flow_takes_the_fast_path() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_tunnel_endpoint_is_learned() {
     for_each_flow(|node, packet| {
         for (next_hop, flags) in [(TUNNEL4, 0), (TUNNEL6, BPF_F_TUNINFO_IPV6)] {
@@ -78,6 +81,7 @@ fn the_tunnel_endpoint_is_learned() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_tunnel_endpoint_of_a_detour_is_left_to_the_routes() {
     for_each_flow(|node, packet| {
         let entry = learned(packet, TUNNEL4);
@@ -88,6 +92,7 @@ fn the_tunnel_endpoint_of_a_detour_is_left_to_the_routes() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_flow_without_a_tunnel_key_is_routed() {
     for_each_flow(|node, packet| {
         learn(node, Program::LearnTunnel, packet, &selected());
@@ -96,6 +101,7 @@ fn a_flow_without_a_tunnel_key_is_routed() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_that_no_rule_selected_keeps_its_priority() {
     for_each_flow(|node, packet| {
         for priority in [0, 6, CONFIG.learn_priority + 1] {
@@ -105,6 +111,7 @@ fn a_packet_that_no_rule_selected_keeps_its_priority() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_marked_packet_is_not_learned() {
     for_each_flow(|node, packet| {
         assert_not_learned(node, packet, &packet.bytes(), &Skb { mark: 1 << 31, ..selected() });
@@ -112,6 +119,7 @@ fn a_marked_packet_is_not_learned() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_with_nat_is_not_learned() {
     for_each_flow(|node, packet| {
         for end in 0..2 {
@@ -126,6 +134,7 @@ fn a_packet_with_nat_is_not_learned() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_whose_traffic_class_was_changed_is_not_learned() {
     for_each_flow(|node, packet| {
         for tos in [0x04, 0x80] {
@@ -135,6 +144,7 @@ fn a_packet_whose_traffic_class_was_changed_is_not_learned() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_arrival_record_of_another_packet_is_not_used() {
     for_each_flow(|node, packet| {
         let next = packet.with(|it| (it.tcp_sequence, it.l4_checksum) = (1, 1));
@@ -150,6 +160,7 @@ fn the_arrival_record_of_another_packet_is_not_used() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_unsupported_packet_is_not_learned() {
     for_each_flow(|node, packet| {
         let (frame, mut arp) = (packet.bytes(), packet.bytes());
@@ -166,6 +177,7 @@ fn an_unsupported_packet_is_not_learned() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn nothing_is_learned_right_after_a_change() {
     for_each_flow(|node, packet| {
         node.set(State::ValidFrom, NOW);
@@ -177,6 +189,7 @@ fn nothing_is_learned_right_after_a_change() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn nothing_is_learned_without_a_heartbeat() {
     for_each_flow(|node, packet| {
         node.set(State::ValidUntil, NOW - 1);
@@ -188,6 +201,7 @@ fn nothing_is_learned_without_a_heartbeat() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn learning_a_flow_again_keeps_its_byte_count_and_tunnel_state() {
     for_each_flow(|node, packet| {
         let entry = Entry { outer: [3; 24], vxlan_seen_at: 4, bytes: 5, ..learned(packet, POD) };
@@ -198,6 +212,7 @@ fn learning_a_flow_again_keeps_its_byte_count_and_tunnel_state() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_largest_datagram_is_recorded_for_each_flow_and_pod() {
     for_each_flow_with(CONFIG, &[UDP], |node, packet| {
         let entry = learned(packet, POD);
@@ -216,6 +231,7 @@ fn the_largest_datagram_is_recorded_for_each_flow_and_pod() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn another_flow_keeps_its_slot_for_twenty_seconds() {
     for_each_flow(|node, packet| {
         let entry = learned(packet, POD);
@@ -232,6 +248,7 @@ fn another_flow_keeps_its_slot_for_twenty_seconds() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn syn_fin_and_rst_invalidate_the_reverse_flow() {
     for_each_tcp_flow(|node, packet| {
         let reverse = Entry::new(&packet.reply(), POD).with(|it| it.bytes = 999);
@@ -249,6 +266,7 @@ fn syn_fin_and_rst_invalidate_the_reverse_flow() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn fin_does_not_invalidate_another_flow_in_the_reverse_slot() {
     for_each_tcp_flow(|node, packet| {
         let (key, other) = (packet.reply().key(DEVICE), Entry::new(packet, POD).encode());

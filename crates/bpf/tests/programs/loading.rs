@@ -60,6 +60,7 @@ fn the_kernel_objects_are_those_of_earlier_releases() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_programs_load_on_linux_5_11_and_later() {
     in_namespace(|| {
         for redirect_peer in [false, true] {
@@ -79,6 +80,7 @@ fn the_programs_load_on_linux_5_11_and_later() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_first_packet_programs_load_on_linux_6_1_and_their_maps_fit_in_16_mib() {
     let bundle = build_bundle(Config { first_packet: true, ..CONFIG });
     let maps = attrs(&bundle).filter(|(kind, _)| *kind == PART_MAP);

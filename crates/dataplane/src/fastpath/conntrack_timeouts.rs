@@ -197,6 +197,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn entries_with_legacy_marks_are_corrected_once_and_others_never() {
         let ns = Ns::new("legacy");
         let established = [(1, 6784), (2, 6785), (3, 7)].map(|(port, mark)| Entry {

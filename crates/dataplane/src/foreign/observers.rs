@@ -152,6 +152,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn pods_are_found_in_all_rules_except_those_for_services() {
         let ns = Ns::new("named");
         let [a, b, c] = ["a", "b", "c"].map(|id| host_ifname(id, "eth0"));

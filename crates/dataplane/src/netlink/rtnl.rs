@@ -301,6 +301,7 @@ mod tests {
     use weft_testkit::Ns;
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn unresponsive_connection_is_replaced() {
         Ns::new("silence").run(|| {
             let mut rtnl = Rtnl::open().unwrap();

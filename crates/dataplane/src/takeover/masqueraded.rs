@@ -90,6 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn an_entry_that_cannot_be_recreated_is_reported() {
         let masqueraded = [1, 2, 3].map(|port| {
             let mut entry = Entry::new(

@@ -56,6 +56,7 @@ fn pod(node: &Ns, name: &str, address: &str) -> (Ns, Alias) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_node_without_pods_derives_its_subnet_from_its_tunnel() {
     let node = Ns::new("part");
     let gateways = |previous: Predecessor| {
@@ -95,6 +96,7 @@ fn containers(ids: &[&str]) -> Containers {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn portmap_iptables_rules_are_suspended_resumed_and_removed() {
     let node = Ns::new("ports");
     let suspend = || node.run(|| suspend_portmap("cbr0", &containers(&["live"]))).unwrap();
@@ -120,6 +122,7 @@ fn portmap_iptables_rules_are_suspended_resumed_and_removed() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn portmap_nftables_rules_are_suspended_and_resumed() {
     let node = Ns::new("nftports");
     let add = |chain: &str, port: u16, id: &str| {
@@ -143,6 +146,7 @@ fn portmap_nftables_rules_are_suspended_and_resumed() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_canary_notices_a_resync_and_leaves_no_trace() {
     let node = Ns::new("canary");
     let plant = || node.run(plant_canary).unwrap();
@@ -167,6 +171,7 @@ fn the_canary_notices_a_resync_and_leaves_no_trace() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn bridge_port_settings_survive_an_undo() {
     let node = Ns::new("brport");
     node.sh(
@@ -193,6 +198,7 @@ fn bridge_port_settings_survive_an_undo() {
 
 /// Weave Net's agents connect the bridges of all nodes in this way.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_shared_bridge_proxies_arp_only_for_local_pods() {
     let (node, far) = (Ns::new("common"), Ns::new("far"));
     node.sh(&format!(
@@ -227,6 +233,7 @@ fn node_port(node: &Ns, outside: &Ns) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn node_port_connections_survive_migration_and_undo() {
     let (node, outside) = (Ns::new("port"), Ns::new("out"));
     node_port(&node, &outside);
@@ -267,6 +274,7 @@ fn node_port_connections_survive_migration_and_undo() {
 
 /// The conntrack entry is missing for a moment each time.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_busy_connection_survives_recreating_its_conntrack_entry() {
     let (node, outside) = (Ns::new("anew"), Ns::new("busy"));
     node_port(&node, &outside);
@@ -300,6 +308,7 @@ fn a_busy_connection_survives_recreating_its_conntrack_entry() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn direct_and_blackhole_routes_are_removed() {
     let node = Ns::new("direct");
     node.sh("ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up
@@ -314,6 +323,7 @@ fn direct_and_blackhole_routes_are_removed() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn flannel_leaves_no_rule() {
     let node = Ns::new("rules");
     let previous = flannel();
@@ -340,6 +350,7 @@ fn flannel_leaves_no_rule() {
 
 /// Uses a subset of the rules of Weave Net's agent and policy controller.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn weave_net_leaves_no_rule() {
     let node = Ns::new("rules");
     node.sh("
@@ -363,6 +374,7 @@ fn weave_net_leaves_no_rule() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn migration_and_undo_lose_almost_no_packets() {
     let node = Ns::new("adopt");
     node.sh(
@@ -424,6 +436,7 @@ fn migration_and_undo_lose_almost_no_packets() {
 /// The pod is set up as Calico's plugin does: its IPv6 gateway is the link-local address of the
 /// host-side veth.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_routed_pod_reaches_its_gateways_after_migration_and_undo() {
     let (node, inside) = (Ns::new("routed"), Ns::new("pod"));
     node.sh(&format!(
@@ -460,6 +473,7 @@ fn a_routed_pod_reaches_its_gateways_after_migration_and_undo() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn this_kernel_has_what_adopted_pods_need() {
     assert_eq!(Ns::new("options").run(|| missing_kernel_option(true)), None);
 }
@@ -467,6 +481,7 @@ fn this_kernel_has_what_adopted_pods_need() {
 /// Before Linux 6.2, a device is down while it is renamed, and the agent may be killed at that
 /// point.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_device_that_was_left_down_comes_up() {
     let node = Ns::new("down");
     node.sh(

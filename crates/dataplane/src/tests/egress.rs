@@ -86,6 +86,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn connections_started_without_rules_are_masqueraded_once_rules_return() {
     let mut fixture = Fixture::new("begun", false);
     let servers =
@@ -144,6 +145,7 @@ fn connections_started_without_rules_are_masqueraded_once_rules_return() {
 
 /// There is always a short gap between the flush and the repair.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn connections_started_during_a_rule_repair_are_masqueraded() {
     let fixture = Fixture::new("moment", false);
     let server = bind_udp(&fixture.outside, "192.0.2.254:4000");
@@ -165,6 +167,7 @@ fn connections_started_during_a_rule_repair_are_masqueraded() {
 /// Models connections whose conntrack entries expired after days of idleness. The first two cases
 /// are a client's final packets, a RST and a FIN.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn invalid_packets_never_leave_with_a_pod_address() {
     let fixture = Fixture::new("astray", false);
     let count = "printf '%s\n' 'table inet t {' 'chain c {' 'type filter hook prerouting priority -400;' \
@@ -213,6 +216,7 @@ s = socket.socket(2, 3, 1); s.sendto(icmp(total(icmp(0))), ('{to}', 0))\""
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn source_port_is_preserved_for_all_servers() {
     let fixture = Fixture::new("ports", true);
     let servers = ["192.0.2.254:4000", "192.0.2.253:4000"].map(|at| bind_udp(&fixture.outside, at));

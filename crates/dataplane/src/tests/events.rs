@@ -12,6 +12,7 @@ fn has_relevant_event(events: &mut Events, own: &[u32], devices: &[u32]) -> bool
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn lost_events_trigger_a_reconcile() {
     let ns = Ns::new("lost");
     // Routes in another table are irrelevant.
@@ -37,6 +38,7 @@ fn lost_events_trigger_a_reconcile() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn harmful_sysctl_change_triggers_a_reconcile() {
     let ns = Ns::new("harms");
     let set = |name: &str, value: u8| {

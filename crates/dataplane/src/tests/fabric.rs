@@ -118,6 +118,7 @@ fn has_ping() -> bool {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn pods_reach_each_other_and_nothing_else_passes() {
     assert!(has_ping(), "install iputils-ping");
     let fabric = Fabric::new(false, false);
@@ -174,6 +175,7 @@ fn pods_reach_each_other_and_nothing_else_passes() {
 /// Models a connection to a service that kube-proxy does not masquerade: the source address is
 /// chosen before the endpoint.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn replies_to_a_node_use_the_tunnel_for_any_source_address() {
     let fabric = Fabric::new(false, false);
     let node = &fabric.nodes[0].ns;
@@ -184,6 +186,7 @@ fn replies_to_a_node_use_the_tunnel_for_any_source_address() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn host_ports_work_from_everywhere() {
     let fabric = Fabric::new(false, false);
     let (server, ..) = &fabric.pods[0];
@@ -225,6 +228,7 @@ fn host_ports_work_from_everywhere() {
 
 /// Two nodes each believe that the other owns a block.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn packets_do_not_loop_between_nodes() {
     let mut fabric = Fabric::new(false, false);
     let disputed = "10.32.9.0/24";
@@ -247,6 +251,7 @@ fn packets_do_not_loop_between_nodes() {
 
 /// Existing pods keep their larger MTU after `MTU` is lowered.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn mss_is_clamped_for_pods_with_a_larger_mtu() {
     let fabric = Fabric::new(false, false);
     for (node, pod) in [(0, 0), (1, 2)] {
@@ -265,6 +270,7 @@ fn mss_is_clamped_for_pods_with_a_larger_mtu() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn direct_routing_uses_no_tunnel() {
     let fabric = Fabric::new(true, false);
     let routes = fabric.nodes[0].ns.sh("ip nexthop; ip route");
@@ -274,6 +280,7 @@ fn direct_routing_uses_no_tunnel() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn restart_loses_no_packets() {
     let mut fabric = Fabric::new(false, false);
     let (a, ..) = &fabric.pods[0];

@@ -143,6 +143,7 @@ impl Pair {
 /// The tunnel device needs IPv6 even for IPv4-only pods, and even if IPv6 is disabled for new
 /// devices.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn ipv4_only_pods_over_ipv6() {
     let ns = Ns::new("only4");
     ns.sh(
@@ -168,6 +169,7 @@ fn ipv4_only_pods_over_ipv6() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn both_families_over_ipv4() {
     let pair = Pair::new("192.0.2.", 24, [true; 2]);
     pair.check(1450);
@@ -176,6 +178,7 @@ fn both_families_over_ipv4() {
 
 /// Models the WSL2 kernel, both on all nodes and mixed with other kernels.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn kernels_without_lightweight_tunnels_interoperate() {
     for (underlay, len, mtu) in [("192.0.2.", 24, 1450), ("fd00:99::", 64, 1430)] {
         for lightweight in [[false, false], [false, true], [true, false]] {
@@ -188,6 +191,7 @@ fn kernels_without_lightweight_tunnels_interoperate() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn both_families_over_ipv6() {
     let pair = Pair::new("fd00:99::", 64, [true; 2]);
     pair.check(1430);

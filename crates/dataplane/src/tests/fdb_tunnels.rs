@@ -26,6 +26,7 @@ fn tunnel_state(ns: &Ns) -> String {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn restart_adopts_existing_tunnel_state() {
     let ns = node("plain");
     let mut all = intent();
@@ -79,6 +80,7 @@ fn restart_adopts_existing_tunnel_state() {
 
 /// Models a kernel change, or a manually created device.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn switching_tunnel_mode_replaces_the_devices() {
     let ns = node("kinds");
     let mut all = intent();

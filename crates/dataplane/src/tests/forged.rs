@@ -130,6 +130,7 @@ fn send_to(from: &Ns, to: (&str, u16), data: &[u8]) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn tunnel_packets_cannot_be_forged() {
     // The fast path must not bypass the rules either.
     for fast_path in [false, true] {
@@ -177,6 +178,7 @@ fn assert_forgeries_are_dropped(fabric: &Fabric) {
 
 /// The rules also apply to connections that already have a conntrack entry.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn forged_flow_started_without_rules_is_dropped_once_they_return() {
     let ns = node("late");
     let config = || DataplaneConfig::new("n1", NodeId([1; 16]));
@@ -204,6 +206,7 @@ fn forged_flow_started_without_rules_is_dropped_once_they_return() {
 
 /// A veth pair stands in for WireGuard, which not every kernel has.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn required_encryption_drops_unencrypted_tunnel_traffic() {
     let (ns, outside) = (node("clear"), Ns::new("out"));
     ns.sh(&format!(
@@ -252,6 +255,7 @@ fn required_encryption_drops_unencrypted_tunnel_traffic() {
 
 /// A client may happen to use the VXLAN port as its source port, or be assigned it by SNAT.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn client_using_the_vxlan_port_gets_replies() {
     let fabric = Fabric::new(false, false);
     let (pod, _, at) = &fabric.pods[0];
@@ -287,6 +291,7 @@ fn client_using_the_vxlan_port_gets_replies() {
 
 /// This includes frames to a MAC that is reserved for bridges.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn no_pod_frame_bypasses_the_rules() {
     const BRIDGE_RESERVED_MAC: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0x0e];
     let ns = node("macs");
@@ -310,6 +315,7 @@ fn no_pod_frame_bypasses_the_rules() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn malformed_datagram_does_not_bypass_the_rules() {
     let ns = node("odd");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -337,6 +343,7 @@ fn malformed_datagram_does_not_bypass_the_rules() {
 /// The kernel creates a neighbor entry for each ARP request that it answers. With a full neighbor
 /// table, the node could not reach any new host.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn pod_cannot_create_neighbor_entries_on_its_node() {
     let ns = node("arp");
     let config = || DataplaneConfig::new("n1", NodeId([1; 16]));
@@ -374,6 +381,7 @@ fn pod_cannot_create_neighbor_entries_on_its_node() {
 
 /// If a pod has a host port, the kernel accepts packets from it to loopback addresses.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn pod_cannot_spoof_its_source_or_reach_the_node_loopback() {
     let ns = node("senders");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -403,6 +411,7 @@ fn pod_cannot_spoof_its_source_or_reach_the_node_loopback() {
 /// The kernel reassembles fragments before most rules run, and the reassembled packet has the input
 /// device of the last fragment.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn pod_cannot_inject_fragments_into_another_pods_packet() {
     let ns = node("parts");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));

@@ -40,6 +40,7 @@ const ACCEPTS: [&str; 2] = [
 ];
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_forward_chain_that_drops_gets_two_accepts() {
     let ns = node("fwd");
     ns.sh("iptables-nft -N DOCKER-USER && iptables-nft -A FORWARD -j DOCKER-USER &&
@@ -88,6 +89,7 @@ fn a_forward_chain_that_drops_gets_two_accepts() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn accepts_precede_catch_all_drops_but_not_selective_ones() {
     let ns = node("fwd");
     ns.sh("iptables-nft -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT &&
@@ -114,6 +116,7 @@ fn accepts_precede_catch_all_drops_but_not_selective_ones() {
 
 /// Uses the rules that `docs/ports.md` recommends, added manually and by ufw.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn input_accept_does_not_count_as_forward_accept() {
     let ns = node("fwd");
     ns.sh("for way in input forward; do iptables-nft -N ufw-user-$way; done &&
@@ -136,6 +139,7 @@ fn input_accept_does_not_count_as_forward_accept() {
 
 /// Verdict maps are not inspected, but they never lead to the base chain of another hook.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn verdict_map_is_not_assumed_to_reach_input_rules() {
     let ns = node("fwd");
     ns.sh("printf '%s\\n' 'table inet strict {' 'chain arrival {' \
@@ -182,6 +186,7 @@ const KUBE_PROXY: &str = "table ip kube-proxy {
 }";
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn kube_proxy_table_is_not_reported_as_a_firewall() {
     let ns = node("proxy");
     ns.sh(&format!("nft '{KUBE_PROXY}'"));
@@ -197,6 +202,7 @@ fn kube_proxy_table_is_not_reported_as_a_firewall() {
 /// Models firewalld trusting only the bridge and the tunnel device. That is not enough, because
 /// pods have their own veths.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn firewall_that_trusts_only_the_bridge_is_reported() {
     let ns = node("fwd");
     ns.sh("printf '%s\\n' 'table inet firewalld {' 'chain filter_FORWARD {' \
@@ -213,6 +219,7 @@ fn firewall_that_trusts_only_the_bridge_is_reported() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn disabling_forward_accept_removes_the_accept_rules() {
     let ns = node("fwd");
     ns.sh("iptables-nft -P FORWARD DROP");
@@ -250,6 +257,7 @@ fn condition_texts(reason: &Reason, handle: &DataplaneHandle) -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn foreign_drop_policy_is_reported_with_a_working_fix() {
     let ns = node("fwd");
     ns.sh("nft add table ip filter &&
@@ -271,6 +279,7 @@ fn foreign_drop_policy_is_reported_with_a_working_fix() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn final_drop_is_reported_until_pod_traffic_is_accepted() {
     let ns = node("fwd");
     let handle = start(&ns);
@@ -298,6 +307,7 @@ fn final_drop_is_reported_until_pod_traffic_is_accepted() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn harmless_chains_are_not_reported() {
     let ns = node("fwd");
     ns.sh("nft add table ip filter &&
@@ -317,6 +327,7 @@ fn harmless_chains_are_not_reported() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn iptables_legacy_drop_is_reported() {
     let ns = node("fwd");
     // These tools share one lock across all namespaces, and `-w` waits for it.
@@ -344,11 +355,13 @@ fn iptables_legacy_drop_is_reported() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn leftover_rules_of_another_cni_are_reported() {
     leftover_rules_are_reported(&["iptables-nft"]);
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn leftover_rules_of_iptables_legacy_are_reported() {
     leftover_rules_are_reported(&["iptables-nft", "iptables-legacy -w"]);
 }

@@ -100,6 +100,7 @@ fn address_is_reported_when_all_of_its_uplinks_are_down() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn carrier_loss_and_recovery_are_detected() {
     let ns = node("wire");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -176,6 +177,7 @@ fn service_addresses_are_not_underlay_addresses() {
 
 /// Models BGP on the host: two numbered or unnumbered uplinks, and the node's address on `lo`.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn routing_on_the_host() {
     let by6 = "nexthop via inet6 fe80::1 dev eth0 nexthop via inet6 fe80::1 dev eth1";
     let by4 = "nexthop via 10.9.0.0 dev eth0 nexthop via 10.9.1.0 dev eth1";
@@ -201,6 +203,7 @@ fn routing_on_the_host() {
 
 /// The kernel lists the newest IPv6 address first.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_static_address_is_preferred() {
     let ns = Ns::new("slaac");
     ns.sh(
@@ -219,6 +222,7 @@ fn the_static_address_is_preferred() {
 
 /// Models a provider that withdraws an address, so that the node must move to the new one.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn deprecated_address_is_usable_only_without_a_successor() {
     let ns = Ns::new("withdrawn");
     ns.sh(
@@ -250,6 +254,7 @@ fn address_on_another_device_does_not_replace_a_deprecated_one() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn address_without_a_default_route_is_not_stable() {
     let ns = node("early");
     ns.sh("ip addr flush dev eth0 && ip link add docker0 type bridge && ip link set docker0 up &&
@@ -293,6 +298,7 @@ fn wait_for_ra_route(ns: &Ns, router: &Ns, far: &str) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn default_route_from_ra_survives_enabling_forwarding() {
     let (ns, router) = (node("ra"), Ns::new("router"));
     ns.sh(&format!("ip link set far netns {}", router.name));
@@ -315,6 +321,7 @@ fn default_route_from_ra_survives_enabling_forwarding() {
 /// Models a storage network whose router provides no default route. The kernel would let the
 /// address expire.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn slaac_address_keeps_being_renewed() {
     let ns = node("lent");
     ns.sh("ip link add eth1 type veth peer name eth2 &&
@@ -329,6 +336,7 @@ fn slaac_address_keeps_being_renewed() {
 
 /// The host already forwards, so `accept_ra=1` means that it ignores router advertisements.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn host_that_ignores_ras_keeps_ignoring_them() {
     let ns = node("static");
     ns.sh("echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
@@ -342,6 +350,7 @@ fn host_that_ignores_ras_keeps_ignoring_them() {
 
 /// Models a recreated bond, which gets all of its IPv6 configuration from router advertisements.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn new_device_accepts_router_advertisements() {
     let (ns, router) = (node("bond"), Ns::new("router"));
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -355,6 +364,7 @@ fn new_device_accepts_router_advertisements() {
 
 /// The new device inherits forwarding, which weft enabled and not the host.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn new_device_accepts_ras_after_an_agent_restart() {
     let ns = node("late");
     let dir = TempDir::new();
@@ -429,6 +439,7 @@ fn bind_udp(ns: &Ns, address: &str) -> UdpSocket {
 
 /// Models kube-proxy in IPVS mode, which assigns service addresses to a device on the node.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn host_port_does_not_capture_ipvs_service_traffic() {
     let ns = node("ipvs");
     // Also model a cloud guest agent, which makes an address local without assigning it to a
@@ -457,6 +468,7 @@ fn host_port_does_not_capture_ipvs_service_traffic() {
 /// Models kube-proxy when a load balancer gives a service the node's own address. kube-proxy's
 /// rules are created first, and at equal priority the kernel runs the newest chain first.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn service_on_a_node_address_takes_precedence_over_a_host_port() {
     let ns = node("balanced");
     ns.sh("printf '%s\\n' 'table ip t {' \
@@ -472,6 +484,7 @@ fn service_on_a_node_address_takes_precedence_over_a_host_port() {
 /// Models kube-vip, which makes a service's pods use the service address for egress instead of the
 /// node's.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn foreign_snat_takes_precedence_over_masquerading() {
     let ns = node("egress");
     let outside = external_host(&ns);
@@ -492,6 +505,7 @@ fn foreign_snat_takes_precedence_over_masquerading() {
 
 /// Replies cannot return to ::1, so a client that tries it first must be rejected immediately.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn host_port_is_refused_on_ipv6_loopback() {
     let ns = node("loopback");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -503,6 +517,7 @@ fn host_port_is_refused_on_ipv6_loopback() {
 /// A DNS server in a pod must not shadow the node's own resolver, such as systemd-resolved on
 /// 127.0.0.53.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_host_port_leaves_other_loopback_addresses_to_the_node() {
     let ns = node("resolver");
     let resolver = ns.run(|| TcpListener::bind("127.0.0.53:8080").unwrap());
@@ -515,6 +530,7 @@ fn a_host_port_leaves_other_loopback_addresses_to_the_node() {
 
 /// A client keeps sending from one socket, as syslog does, while the pod is replaced.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn udp_clients_follow_a_host_port_to_its_new_owner() {
     let ns = node("udp");
     let client = external_host(&ns);

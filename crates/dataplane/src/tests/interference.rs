@@ -48,6 +48,7 @@ fn change_addresses(ns: &Ns, dev: &str) -> KillOnDrop {
 
 /// Models kube-proxy in IPVS mode with thousands of services.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn constant_address_churn_does_not_block_the_data_plane() {
     let ns = node("busy");
     let mut lines = "link add kube-ipvs0 type bridge\n".to_owned();
@@ -72,6 +73,7 @@ fn constant_address_churn_does_not_block_the_data_plane() {
 
 /// The deletion can happen at any point during a reconcile.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn concurrently_deleted_tunnel_is_not_a_kernel_error() {
     let ns = node("deleted");
     let handle = ns.start(config());
@@ -94,6 +96,7 @@ fn concurrently_deleted_tunnel_is_not_a_kernel_error() {
 
 /// The port is in use, so the tunnel device cannot be created and its sysctls cannot be set.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn failed_operations_do_not_count_as_repairs() {
     let ns = node("taken");
     ns.sh("ip link add vx9 type vxlan external dstport 6784 && ip link set vx9 up");
@@ -117,6 +120,7 @@ fn failed_operations_do_not_count_as_repairs() {
 
 /// Models dhcpcd, which treats every new device as a NIC.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn dhcp_addresses_and_default_routes_on_weft_devices_are_removed() {
     let ns = node("dhcp");
     let handle = ns.start(config());

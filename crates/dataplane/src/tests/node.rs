@@ -59,6 +59,7 @@ fn snapshot(ns: &Ns) -> String {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn brings_up_everything_once() {
     let ns = node("up");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -106,6 +107,7 @@ fn brings_up_everything_once() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn first_host_port_is_active_once_the_change_is_applied() {
     let ns = node("ports");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -121,6 +123,7 @@ fn first_host_port_is_active_once_the_change_is_applied() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn restores_whatever_is_deleted() {
     let ns = node("repair");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -224,6 +227,7 @@ fn restores_whatever_is_deleted() {
 
 /// The previous release used this table for pods on the bridge, which no longer exist.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn agent_removes_the_legacy_bridge_table() {
     let ns = node("upgraded");
     ns.sh("nft add table bridge weft && nft add table bridge other");
@@ -234,6 +238,7 @@ fn agent_removes_the_legacy_bridge_table() {
 
 /// By default, deleting the primary address of a subnet also deletes its secondary addresses.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn secondary_address_survives_removal_of_the_primary() {
     let ns = node("own");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -248,6 +253,7 @@ fn secondary_address_survives_removal_of_the_primary() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn conflicting_foreign_objects_raise_conditions() {
     let ns = node("foreign");
     ns.sh("ip link add weft type veth peer name x1; ip link set eth0 mtu 1400;
@@ -275,6 +281,7 @@ fn conflicting_foreign_objects_raise_conditions() {
 
 /// Models nodes that are connected by Tailscale.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn small_mtu_is_only_a_problem_for_ipv6() {
     let ns = node("small");
     ns.sh("ip link set eth0 mtu 1280");
@@ -295,6 +302,7 @@ fn small_mtu_is_only_a_problem_for_ipv6() {
 
 /// The CIS benchmark requires forwarding to be off by default on new devices.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_tunnel_forwards_where_new_devices_do_not() {
     let ns = node("hardened");
     ns.sh("cd /proc/sys/net/ipv4 && echo 1 >ip_forward && echo 0 >conf/default/forwarding");
@@ -315,6 +323,7 @@ fn lock_table() -> NetlinkSocket {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn kernel_error_is_reported_until_it_clears() {
     let ns = node("passing");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -332,6 +341,7 @@ fn kernel_error_is_reported_until_it_clears() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn released_pods_are_reaped_and_survivors_adopted() {
     let ns = node("reap");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
@@ -371,6 +381,7 @@ fn released_pods_are_reaped_and_survivors_adopted() {
 /// A starting agent must list the wired pods while other pods are being deleted. With many links,
 /// the kernel splits the dump into several parts.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn wired_pods_can_be_listed_during_link_churn() {
     let ns = node("busy");
     ns.sh("seq 50 | sed 's/.*/link add a& type veth peer name b&/' | ip -batch -");

@@ -206,6 +206,7 @@ fn too_many_changes_are_not_incremental() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn incremental_updates_match_a_fresh_start_in_the_kernel() {
     let config = || DataplaneConfig::new("n1", NodeId([1; 16]));
     let peer = |underlay: &str, blocks: &[&str]| PeerIntent {

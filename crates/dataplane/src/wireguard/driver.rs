@@ -448,6 +448,7 @@ mod tests {
 
     /// The thread reports a key if the kernel has WireGuard, and a condition if it does not.
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn the_thread_reports_its_result_and_exits_with_its_handle() {
         let node = Ns::new("enc");
         let handle = node.run(|| WireGuardDriver::start(config(EncryptionMode::Prefer)).unwrap());

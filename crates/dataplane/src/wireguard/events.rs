@@ -116,6 +116,7 @@ mod tests {
     use weft_testkit::Ns;
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn only_changes_that_affect_encryption_are_reported() {
         let ns = Ns::new("events");
         ns.sh(

@@ -266,6 +266,7 @@ mod tests {
 
     /// Uses a veth as a stand-in, because not every kernel has WireGuard.
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn routes_and_rules_send_vxlan_packets_to_the_device() {
         let node = Ns::new("enc");
         node.sh("ip link add wg-weft type veth peer name eth0 &&

@@ -325,6 +325,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     async fn the_receiver_counts_only_probes_of_the_same_test() {
         let [one, other, foreign] = [(); 3].map(|()| Runs::default());
         let ip = |last| IpAddr::from([127, 0, 0, last]);
@@ -339,6 +340,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     async fn probes_come_from_many_source_ports() {
         let (runs, peer) = (Runs::default(), std::net::UdpSocket::bind("127.0.0.2:0").unwrap());
         peer.set_nonblocking(true).unwrap();
@@ -349,6 +351,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     async fn a_node_that_answers_slowly_gets_no_second_pass() {
         let (runs, slow) = (Runs::default(), UdpSocket::bind("127.0.0.2:0").await.unwrap());
         runs.begin(7, &[[127, 0, 0, 1].into()]).unwrap();
@@ -366,6 +369,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     async fn in_a_large_cluster_only_paths_that_lose_a_probe_get_small_ones() {
         let runs = Runs::default();
         runs.begin(7, &[[127, 0, 0, 1].into()]).unwrap();
@@ -381,6 +385,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     async fn an_unresponsive_path_gets_few_probes_when_nodes_are_busy() {
         let (runs, silent) = (Runs::default(), UdpSocket::bind("127.0.0.2:0").await.unwrap());
         runs.begin(7, &[[127, 0, 0, 1].into()]).unwrap();
@@ -392,6 +397,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     async fn abandoned_tests_expire() {
         let (runs, own) = (Runs::default(), [IpAddr::from([127, 0, 0, 1])]);
         for id in 0..MAX_RUNS as u64 {

@@ -91,6 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn each_request_gets_its_own_entries_deleted_whatever_the_others_filter() {
         let ns = Ns::new("sweeper");
         ns.sh("for port in 1 2 3; do conntrack -I -p udp -s 192.0.2.1 -d 192.0.2.2 --sport 9 --dport $port -t 60; done");

@@ -41,6 +41,7 @@ fn with_socket(ns: &Ns, test: impl FnOnce(&mut NetlinkSocket) + Send) {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_entry_is_created_updated_and_deleted() {
     with_socket(&Ns::new("ctnew"), |netfilter| {
         let wanted = translated();
@@ -65,6 +66,7 @@ fn an_entry_is_created_updated_and_deleted() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn entries_without_ports_or_in_a_directional_zone_can_be_deleted() {
     let ns = Ns::new("cticmp");
     ns.sh("ip link set lo up; echo 1 >/proc/sys/net/netfilter/nf_conntrack_acct
@@ -89,6 +91,7 @@ fn entries_without_ports_or_in_a_directional_zone_can_be_deleted() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_kernel_filters_dumps() {
     with_socket(&Ns::new("ctdump"), |netfilter| {
         let udp = |port| entry(17, &format!("10.0.0.1:{port}"), "10.0.0.2:53");
@@ -108,6 +111,7 @@ fn the_kernel_filters_dumps() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn rejected_entries_are_counted_once_and_do_not_stop_the_others() {
     with_socket(&Ns::new("ctfail"), |netfilter| {
         let [a, b, c] = [1, 2, 3].map(|port| entry(17, &format!("10.0.0.1:{port}"), "10.0.0.2:53"));

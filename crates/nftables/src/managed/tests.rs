@@ -49,6 +49,7 @@ fn listing(ns: &Ns) -> String {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn every_kind_of_damage_is_repaired_and_counted_once() {
     let ns = Ns::new("damaged");
     let mut table = adopt(&ns, "damaged");
@@ -67,6 +68,7 @@ fn every_kind_of_damage_is_repaired_and_counted_once() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_damaged_structure_is_found_without_notifications() {
     let ns = Ns::new("verified");
     let mut table = adopt(&ns, "verified");
@@ -80,6 +82,7 @@ fn a_damaged_structure_is_found_without_notifications() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_restart_writes_nothing_at_first_and_keeps_the_dynamic_elements() {
     let ns = Ns::new("restarted");
     sync(&mut adopt(&ns, "restarted"));
@@ -94,6 +97,7 @@ fn a_restart_writes_nothing_at_first_and_keeps_the_dynamic_elements() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_large_change_by_another_managed_table_is_no_damage() {
     let ns = Ns::new("neighbors");
     let (mut quiet, mut busy) = (adopt(&ns, "quiet"), adopt(&ns, "busy"));

@@ -136,6 +136,7 @@ impl Cluster {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn incremental_updates_converge_to_the_table_of_a_fresh_start() {
     let node = Node::new(0);
     for seed in 1..=6 {

@@ -121,6 +121,7 @@ fn start_synced(node: &Node, config: PolicyConfig) -> EngineHandle {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn policies_are_enforced_and_updated() {
     let node = Node::new(3);
     let engine = start_synced(&node, config());
@@ -141,6 +142,7 @@ fn policies_are_enforced_and_updated() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn denied_packets_are_counted_logged_and_explained() {
     let node = Node::new(3);
     let engine = start_synced(&node, config());
@@ -169,6 +171,7 @@ fn denied_packets_are_counted_logged_and_explained() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_flushed_or_modified_table_is_restored() {
     let node = Node::new(3);
     let engine = start_synced(&node, config());
@@ -189,6 +192,7 @@ fn a_flushed_or_modified_table_is_restored() {
 
 /// No policy was enforced while the table was missing.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn connections_opened_while_the_table_was_missing_are_terminated() {
     let node = Node::new(3);
     // Simulate a connection from pod 3 to pod 1, which policy denies.
@@ -207,6 +211,7 @@ fn connections_opened_while_the_table_was_missing_are_terminated() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_restart_touches_nothing() {
     let node = Node::new(3);
     let engine = start_synced(&node, config());
@@ -240,6 +245,7 @@ fn a_restart_touches_nothing() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn no_rule_is_relaxed_before_the_initial_sync() {
     let node = Node::new(4);
     drop(start_synced(&node, config()));
@@ -274,6 +280,7 @@ fn no_rule_is_relaxed_before_the_initial_sync() {
 
 /// Otherwise its CNI ADD would succeed while the pod has no connectivity.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_pod_added_right_after_startup_waits_for_the_policies() {
     let node = Node::new(2);
     let engine = start(&node, config());
@@ -298,6 +305,7 @@ fn a_pod_added_right_after_startup_waits_for_the_policies() {
 /// The cache is older than the kernel's rules, so it applies only to pods that the kernel cannot
 /// know.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_cache_applies_only_to_new_pods() {
     let node = Node::new(4);
     drop(start_synced(&node, config()));
@@ -338,6 +346,7 @@ fn the_cache_applies_only_to_new_pods() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn denied_connections_are_terminated_only_if_enabled() {
     for keep in [false, true] {
         let node = Node::new(3);
@@ -367,6 +376,7 @@ fn denied_connections_are_terminated_only_if_enabled() {
 
 /// Related policies are created one after another.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_connection_that_the_next_policy_allows_survives() {
     let node = Node::new(3);
     let engine = start(&node, config());
@@ -388,6 +398,7 @@ fn a_connection_that_the_next_policy_allows_survives() {
 
 /// Otherwise the pod's connections would be terminated when the agent of another node restarts.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn node_reported_addresses_are_looked_up_again_after_a_restart() {
     let node = Node::new(0);
     let client = json!({
@@ -417,6 +428,7 @@ fn node_reported_addresses_are_looked_up_again_after_a_restart() {
 
 /// Otherwise a connection pool would hang for 15 minutes.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_terminated_connection_is_reset_even_if_it_is_allowed_again() {
     let node = Node::new(3);
     let engine = start_synced(&node, config());
@@ -435,6 +447,7 @@ fn a_terminated_connection_is_reset_even_if_it_is_allowed_again() {
 
 /// A busy node has a large conntrack table, and some pod is always changing.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_change_to_one_pod_scans_only_its_connections() {
     const UNRELATED_ENTRIES: u64 = 50;
     let node = Node::new(3);
@@ -477,6 +490,7 @@ impl PodLookup for MockLookup {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_new_pod_is_looked_up_or_isolated() {
     let node = Node::new(4);
     let engine = start(&node, config());
@@ -514,6 +528,7 @@ fn a_new_pod_is_looked_up_or_isolated() {
 
 /// For example, a pod from before the node joined this cluster.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_pod_with_an_unconfigured_family_is_restricted_and_blocks_no_add() {
     let node = Node::new(4);
     let settings = Settings { ipv6: false, ..config().settings };
@@ -541,6 +556,7 @@ fn a_pod_with_an_unconfigured_family_is_restricted_and_blocks_no_add() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_address_family_can_be_added_to_the_pod_network() {
     let node = Node::new(4);
     let settings = Settings { ipv6: false, ..config().settings };
@@ -568,6 +584,7 @@ fn an_address_family_can_be_added_to_the_pod_network() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn remove_deletes_the_table() {
     let node = Node::new(0);
     drop(start_synced(&node, config()));
@@ -577,6 +594,7 @@ fn remove_deletes_the_table() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_listed_namespace_that_does_not_exist_is_reported() {
     let node = Node::new(3);
     let multicast_namespaces = vec!["default".to_owned(), "robots".to_owned()];

@@ -57,6 +57,7 @@ fn delivers(from: &UdpSocket, to: &UdpSocket, expected: bool) -> bool {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_late_reply_does_not_revive_a_denied_udp_flow() {
     for policy in POLICIES {
         let node = Node::new(2);
@@ -83,6 +84,7 @@ fn a_late_reply_does_not_revive_a_denied_udp_flow() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_one_way_flow_survives_only_an_egress_denial_and_only_if_connections_are_kept() {
     for (policy, keep) in POLICIES.into_iter().flat_map(|policy| [(policy, true), (policy, false)])
     {
@@ -102,6 +104,7 @@ fn a_one_way_flow_survives_only_an_egress_denial_and_only_if_connections_are_kep
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn both_ends_of_an_idle_tcp_connection_are_reset() {
     for policy in POLICIES {
         let node = Node::new(2);
@@ -123,6 +126,7 @@ fn both_ends_of_an_idle_tcp_connection_are_reset() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_client_that_only_reads_from_a_service_is_reset() {
     for policy in POLICIES {
         let node = Node::new(2);

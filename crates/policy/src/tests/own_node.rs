@@ -67,6 +67,7 @@ fn restricted_state() -> PolicyState {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn pod_to_node_is_restricted_but_node_to_pod_is_not() {
     let node = Node::new(2);
     let servers = Servers::start(&node, &[53, 22]);
@@ -104,6 +105,7 @@ fn pod_to_node_is_restricted_but_node_to_pod_is_not() {
 
 /// Like `kubernetes.default` on a control plane node: policy sees the destination after DNAT.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_service_backed_by_the_node_is_matched_by_its_target_port() {
     let node = Node::new(1);
     let _servers = Servers::start(&node, &[53, 22]);
@@ -117,6 +119,7 @@ fn a_service_backed_by_the_node_is_matched_by_its_target_port() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn cluster_policies_apply_to_hairpin_connections() {
     let node = Node::new(1);
     let rules = "table ip t { \
@@ -155,6 +158,7 @@ fn policy(rules: Value) -> Change {
 /// A denied connection from a pod to its node is terminated, and is not recreated if the node sends
 /// first.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn denied_connections_to_the_node_are_terminated() {
     for node_first in [false, true] {
         let node = Node::new(1);

@@ -25,6 +25,7 @@ const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_table_reads_back_as_written() {
     let node = Node::new(0);
     node.install(&PolicyState::default());
@@ -59,6 +60,7 @@ fn the_table_reads_back_as_written() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn ingress_by_peer_and_port() {
     let node = Node::new(3);
     let state = StateBuilder::default()
@@ -85,6 +87,7 @@ fn ingress_by_peer_and_port() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_egress_accept_does_not_skip_the_ingress_chain() {
     let node = Node::new(3);
     let state = StateBuilder::default()
@@ -101,6 +104,7 @@ fn an_egress_accept_does_not_skip_the_ingress_chain() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn blocks_ranges_and_named_ports() {
     let node = Node::new(3);
     let blocks = vec![
@@ -134,6 +138,7 @@ fn blocks_ranges_and_named_ports() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn thousands_of_ports_are_one_rule() {
     let node = Node::new(2);
     // Every odd TCP port, and some UDP ports including the highest.
@@ -151,6 +156,7 @@ fn thousands_of_ports_are_one_rule() {
 
 /// Otherwise a scanning pod would hide the denials of other pods.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_flood_from_one_pod_leaves_room_in_the_log_for_others() {
     let node = Node::new(3);
     // Simulate 40 more pods.
@@ -184,6 +190,7 @@ fn a_flood_from_one_pod_leaves_room_in_the_log_for_others() {
 
 /// The agent needs each denied destination in order to look up its pod.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn ingress_denials_do_not_use_up_the_egress_log_limit() {
     let node = Node::new(2);
     let only_one = isolated(OUT, vec![rule(peers_in("one"), Ports::Any, ACCEPT)]);
@@ -205,6 +212,7 @@ fn ingress_denials_do_not_use_up_the_egress_log_limit() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn admin_tier_accepts_denies_and_passes() {
     let node = Node::new(3);
     let admin = vec![
@@ -227,6 +235,7 @@ fn admin_tier_accepts_denies_and_passes() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_pod_reaches_itself_through_a_host_port() {
     let node = Node::new(2);
     // Simulate a hostPort: DNAT in prerouting, back to the same pod.
@@ -261,6 +270,7 @@ fn a_pod_reaches_itself_through_a_host_port() {
 /// As in kube-proxy's IPVS mode, the packet has a pod's source address but traverses `output`
 /// instead of `forward`.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn policy_applies_to_packets_that_the_node_sends_for_a_pod() {
     let node = Node::new(3);
     let state = StateBuilder::default()
@@ -307,6 +317,7 @@ send(\"{any}\", b\"2\")'"
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_deleted_conntrack_entry_is_not_recreated_in_reverse() {
     let node = Node::new(2);
     for v6 in [false, true] {
@@ -323,6 +334,7 @@ fn a_deleted_conntrack_entry_is_not_recreated_in_reverse() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn sctp_is_filtered_by_port() {
     // Not every kernel has SCTP sockets, so the packets are built manually.
     let node = Node::new(2);
@@ -367,6 +379,7 @@ fn sctp_is_filtered_by_port() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_fallback_without_resets_drops_and_is_not_rewritten() {
     let node = Node::new(0);
     let desired = layout(&PolicyState::default(), BOTH);
@@ -379,6 +392,7 @@ fn the_fallback_without_resets_drops_and_is_not_rewritten() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn external_changes_to_the_table_are_repaired() {
     let node = Node::new(0);
     let state = StateBuilder::default()

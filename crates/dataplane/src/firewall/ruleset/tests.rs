@@ -89,6 +89,7 @@ fn most_rules_are_cheap_for_non_matching_packets() {
 
 /// Administrators save a host's ruleset to a file and load it at the next boot.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn nft_can_reload_the_listed_ruleset() {
     let ns = Ns::new("listed");
     ns.run(|| {
@@ -101,6 +102,7 @@ fn nft_can_reload_the_listed_ruleset() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_kernel_without_fib_gets_no_rule_that_needs_it() {
     let ns = Ns::new("nofib");
     let own = ["192.0.2.1/32".parse().unwrap()];

@@ -108,6 +108,7 @@ fn rules(ns: &Ns) -> String {
 
 /// Mimics cloud tools such as amazon-ec2-net-utils, cloud-init and nm-cloud-setup.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_node_replies_to_its_pods_despite_a_per_address_table() {
     let (ns, handle, [pod, other]) = with_pods("clouds");
     let reaches = |from: &Ns, to: &str| from.try_sh(&format!("ping -q -c1 -W1 {to}")).0;
@@ -141,6 +142,7 @@ fn a_node_replies_to_its_pods_despite_a_per_address_table() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_node_replies_to_its_pods_despite_a_per_address_ipv6_table() {
     let (ns, _handle, [pod, _]) = with_pods("six");
     ns.sh("ip addr add 2001:db8::1/64 dev eth0 nodad &&
@@ -153,6 +155,7 @@ fn a_node_replies_to_its_pods_despite_a_per_address_ipv6_table() {
 
 /// Mimics a VPN client with a kill switch.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_prohibit_rule_does_not_block_replies_to_pods() {
     let (ns, _handle, [pod, _]) = with_pods("refuses");
     ns.sh("ip rule add from 192.0.2.1 prohibit priority 77");
@@ -161,6 +164,7 @@ fn a_prohibit_rule_does_not_block_replies_to_pods() {
 
 /// Mimics Tailscale when another machine advertises a route to the pod CIDR.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_foreign_route_to_the_whole_pod_cidr_is_overridden() {
     let ns = node("vpn");
     ns.sh("ip route add 10.32.0.0/12 dev far table 52 && ip rule add priority 5270 lookup 52");
@@ -177,6 +181,7 @@ fn a_foreign_route_to_the_whole_pod_cidr_is_overridden() {
 
 /// Mimics a service mesh that intercepted pod traffic.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_more_specific_foreign_route_is_reported_but_not_overridden() {
     let ns = node("mesh");
     ns.sh("ip route add 10.32.2.0/26 dev far table 100 && ip rule add priority 200 lookup 100");
@@ -196,6 +201,7 @@ fn a_more_specific_foreign_route_is_reported_but_not_overridden() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_second_range_gets_its_rule_too() {
     let ns = node("ranges");
     ns.sh("ip route add default via 192.0.2.254 dev eth0 table 9 &&
