@@ -56,6 +56,20 @@ fn results_of_every_version() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
+fn the_first_packet_after_add_reaches_the_pod() {
+    for _ in 0..3 {
+        let mut node = Node::new();
+        let pod = node.pod();
+        // This gives both ends of the veth the same index. The kernel then defers the activation
+        // for up to a second, as it does for any veth on a busy node.
+        sh(&format!("ip -n {pod} link add filler type bridge"));
+        node.add("a", &pod).ok();
+        node.sh("ping -c1 -W5 10.32.0.1");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn pods_reach_each_other_and_the_host_veth_is_configured() {
     let mut node = Node::new();
     node.state().dual_stack = true;

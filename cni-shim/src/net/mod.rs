@@ -1,11 +1,13 @@
 //! Kernel configuration through netlink, with blocking sockets and many messages per system call.
 
+mod activation;
 mod message;
 mod routing;
 mod socket;
 mod tbf;
 mod wiring;
 
+pub(crate) use activation::wait_for_activation;
 pub(crate) use message::PodRoute;
 pub(crate) use routing::gateway;
 pub(crate) use socket::{Batch, KernelError, Socket};

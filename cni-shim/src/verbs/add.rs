@@ -11,7 +11,7 @@ use weft_proto::names::{MIN_MTU, format_mac};
 use super::del;
 use super::early_setup::{EarlySetup, Prepared};
 use crate::agent::{Agent, run_dir};
-use crate::net::{Plan, PodRoute, Wiring, enable_v6, gateway};
+use crate::net::{Plan, PodRoute, Wiring, enable_v6, gateway, wait_for_activation};
 use crate::netns::Sandbox;
 use crate::release_marker;
 
@@ -124,6 +124,7 @@ fn wire(
         CniError::new(code::KERNEL, format!("{} has no veth peer", host_veth.name))
     })?;
     let routes = wiring.wire_pod(&mut pod_socket, &plan, link)?;
+    wait_for_activation(&mut host, host_veth.index)?;
     Ok(outcome(env, conf, &wiring, &host_veth, &routes))
 }
 

@@ -73,7 +73,7 @@ pub(crate) fn open_untracked_from(
 ) -> Result<Connection> {
     let attempt = || -> Result<_> {
         let mut connection = connect(pod, transport, to)?;
-        connection.request()?;
+        connection.request().with_context(|| format!("no reply on {connection:?}"))?;
         Ok((!has_conntrack_entry(node, tuple_of(&connection)?)?).then_some(connection))
     };
     let mut outcome = None;
