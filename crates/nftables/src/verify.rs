@@ -40,8 +40,6 @@ pub struct Structure {
 pub enum Damage {
     /// A notification says that another program has changed the table.
     ForeignChange,
-    /// The notifications that would show a change of the elements were lost.
-    NotificationsLost,
     /// The table was created or deleted, or its flags have changed.
     Table,
     /// This chain is missing or unknown, or has another hook, policy or rule.
@@ -54,7 +52,6 @@ impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ForeignChange => f.write_str("another program has changed it"),
-            Self::NotificationsLost => f.write_str("another program may have changed it"),
             Self::Table => f.write_str("it is missing or dormant"),
             Self::Chain(name) => write!(f, "the chain {name} has changed"),
             Self::Rejected(error) => write!(f, "the kernel has rejected a request: {error}"),

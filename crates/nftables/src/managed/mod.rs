@@ -13,6 +13,7 @@ use std::time::Instant;
 use weft_netlink::codec::{Writer, text};
 use weft_netlink::events::{Events, Source};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::thread::MAX_DEBOUNCE_DELAY;
 use weft_netlink::uapi::*;
 
 use crate::batch::{Batch, ElementChunks, is_for_table};
@@ -113,15 +114,20 @@ impl ManagedTable {
         let has_elements = self.names.specs.iter().any(|spec| !spec.is_dynamic());
         let damage = if has_changed {
             Some(Damage::ForeignChange)
-        } else if were_lost && is_written && has_elements {
-            Some(Damage::NotificationsLost)
         } else if were_lost || is_written && id.family == NFPROTO_NETDEV {
             // The kernel sends no notification when it removes the chain of a deleted device.
             self.verify()
         } else {
             None
         };
-        damage.map(|damage| self.schedule_repair(&damage)).or(self.repair_at)
+        if let Some(damage) = damage {
+            self.schedule_repair(&damage);
+        } else if were_lost && is_written && has_elements {
+            // A large change to any table overflows the queue, and may hide a change to our elements.
+            // The rebuild is only a precaution, so it does not count as a repair.
+            self.repair_at.get_or_insert_with(|| Instant::now() + MAX_DEBOUNCE_DELAY);
+        }
+        self.repair_at
     }
 
     fn verify(&mut self) -> Option<Damage> {
@@ -182,7 +188,7 @@ impl ManagedTable {
             self.is_generation_unused = true;
         }
         let mut batch = self.table.batch();
-        // The flags wake a dormant table.
+        // Setting the flags to 0 clears `NFT_TABLE_F_DORMANT`.
         batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |w| w.attr_be32(NFTA_TABLE_FLAGS, 0));
         for (set, id) in self.names.specs.iter().zip(1..) {
             let name = self.names.get(set.name);

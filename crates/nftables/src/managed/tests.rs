@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use nix::sys::socket::{setsockopt, sockopt};
 use weft_testkit::Ns;
 
 use super::*;
@@ -108,4 +109,17 @@ fn a_large_change_by_another_managed_table_is_no_damage() {
     busy.replace_elements(&BTreeSet::new(), &(0..1000).map(element).collect()).unwrap();
     assert!(!quiet.events.drain(&[], |_, _| true), "the kernel has not filtered the notifications");
     assert_eq!((quiet.detect_damage(), busy.detect_damage()), (None, None));
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn lost_notifications_cause_a_rebuild_but_count_as_no_repair() {
+    let ns = Ns::new("overflow");
+    let mut table = adopt(&ns, "overflow");
+    sync(&mut table);
+    setsockopt(&table.fd(), sockopt::RcvBuf, &4096).unwrap();
+    ns.sh("{ echo 'add table ip other'; seq -f 'add chain ip other c%.0f' 2000; } | nft -f -");
+    assert!(table.detect_damage().is_some(), "the queue has not overflowed");
+    assert!(table.needs_rebuild());
+    assert_eq!(repairs::of(table.table.id).count, 0);
 }
