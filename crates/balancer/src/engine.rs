@@ -55,6 +55,7 @@ pub(crate) struct Engine {
     outputs: Arc<Outputs>,
     /// In the order of [`Family::ALL`].
     tables: [TableWriter; 2],
+    has_write_failed: bool,
 }
 
 impl Engine {
@@ -73,7 +74,12 @@ impl Engine {
         let tables = [open_table(Family::V4)?, open_table(Family::V6)?];
         let previous_rules = PreviousRules::read()?;
         let startup = Startup { config, cluster, report, attachments, snapshot, previous_rules };
-        Ok(Self { core: Core::new(startup, Instant::now()), outputs, tables })
+        Ok(Self {
+            core: Core::new(startup, Instant::now()),
+            outputs,
+            tables,
+            has_write_failed: false,
+        })
     }
 
     /// Handles inputs until `should_stop` returns true.
@@ -98,8 +104,8 @@ impl Engine {
 
     fn step(&mut self) {
         match self.core.step(Instant::now()) {
-            Step::Idle => return,
-            Step::PublishGuard(guard) => return self.outputs.guard.publish(guard),
+            Step::Idle => {}
+            Step::PublishGuard(guard) => self.outputs.guard.publish(guard),
             Step::ReplaceBackends(changes) => {
                 if self
                     .tables
@@ -113,7 +119,6 @@ impl Engine {
             }
             Step::WriteRules(update) => self.write_rules(update),
         }
-        self.outputs.stale_flows.start_sweep();
     }
 
     fn write_rules(&mut self, RuleUpdate { guard, tables: [for_ipv4, for_ipv6] }: RuleUpdate) {
@@ -123,6 +128,7 @@ impl Engine {
         }
         let [ipv4, ipv6] = &mut self.tables;
         let results = [write_table(ipv4, for_ipv4), write_table(ipv6, for_ipv6)];
+        self.has_write_failed = results.iter().any(Result::is_err);
         let Announcements { working_families, elections, sessions, status, writes, egress } =
             self.core.announce(&results);
         outputs.guard.set_working_families(working_families);
@@ -136,7 +142,10 @@ impl Engine {
 
     fn maintain(&mut self) {
         let outputs = &*self.outputs;
-        outputs.stale_flows.start_sweep();
+        // After a failed write, the old rules still serve, and would recreate the entries.
+        if !self.has_write_failed {
+            outputs.stale_flows.start_sweep();
+        }
         let mut problems = Vec::from_iter(lock(&outputs.port_shortage).clone());
         problems.extend(outputs.guard.problem());
         let sweep_error = outputs
@@ -149,7 +158,9 @@ impl Engine {
         let probed_nodes = lock(&outputs.probed_nodes).clone();
         let observed = Observations { sessions: outputs.speaker.status(), probed_nodes, problems };
         *lock(&outputs.problems) = self.core.maintain(observed, Instant::now());
-        self.schedule_cache_write();
+        if !self.outputs.cache.file.is_pausing() {
+            self.schedule_cache_write();
+        }
     }
 
     fn schedule_cache_write(&mut self) {

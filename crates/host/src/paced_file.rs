@@ -1,6 +1,7 @@
 //! Writes a file that changes often, with pauses that limit disk wear.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use tokio::sync::Notify;
 use crate::rate_limit::write_cooldown;
 use crate::{lock, machine};
 
-/// The delay after a failed write doubles from the first to the second.
+/// The delay after a failed write doubles from the first to the second, or to the file's shortest
+/// pause if that is longer.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -22,6 +24,8 @@ pub struct PacedFile {
     max_interval: Duration,
     pending: Mutex<Option<Write>>,
     has_pending: Notify,
+    /// Set during a write and the pause after a successful one.
+    is_pausing: AtomicBool,
     /// Locked during a write.
     is_closed: Mutex<bool>,
     error: Mutex<Option<String>>,
@@ -35,6 +39,7 @@ impl PacedFile {
             max_interval,
             pending: Mutex::default(),
             has_pending: Notify::new(),
+            is_pausing: AtomicBool::new(false),
             is_closed: Mutex::default(),
             error: Mutex::default(),
         })
@@ -47,12 +52,18 @@ impl PacedFile {
         self.has_pending.notify_one();
     }
 
+    /// Returns true if a write would have to wait. A caller can then postpone a costly snapshot.
+    pub fn is_pausing(&self) -> bool {
+        self.is_pausing.load(Ordering::Relaxed)
+    }
+
     /// Does the scheduled writes on a blocking thread. Never returns.
     pub async fn run(self: Arc<Self>) {
         let mut retry_delay = MIN_RETRY_DELAY;
         loop {
             self.has_pending.notified().await;
             let this = self.clone();
+            self.is_pausing.store(true, Ordering::Relaxed);
             match machine::blocking(move || this.flush()).await {
                 Ok(Ok(None)) => {}
                 Ok(Ok(Some(bytes))) => {
@@ -61,11 +72,13 @@ impl PacedFile {
                     tokio::time::sleep(pause).await;
                 }
                 _ => {
+                    self.is_pausing.store(false, Ordering::Relaxed);
                     tokio::time::sleep(retry_delay).await;
-                    retry_delay = MAX_RETRY_DELAY.min(2 * retry_delay);
+                    retry_delay = MAX_RETRY_DELAY.max(self.min_interval).min(2 * retry_delay);
                     self.has_pending.notify_one();
                 }
             }
+            self.is_pausing.store(false, Ordering::Relaxed);
         }
     }
 
@@ -126,9 +139,11 @@ mod tests {
         tokio::spawn(file.clone().run());
         schedule("large", 100_000);
         sleep(SECOND).await;
+        assert!(file.is_pausing());
         schedule("replaced", 1);
         schedule("latest", 1);
         sleep(19 * SECOND).await;
+        assert!(!file.is_pausing());
         *lock(&is_full) = true;
         schedule("failing", 1);
         sleep(2 * SECOND).await;
