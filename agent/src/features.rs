@@ -1,4 +1,5 @@
-//! The optional features, as startup, status, shutdown and `agent cleanup` see them.
+//! Defines how each optional feature reports its status, stops, and is removed by `agent cleanup`.
+//! The `wiring` module starts the features.
 
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ pub(crate) trait Feature: Send + Sync {
 /// The features that are on.
 pub(crate) type Features = Vec<Arc<dyn Feature>>;
 
-/// Removes what a feature has left on this node, whether or not it is on, and reports that.
+/// Removes a feature's nftables tables and files, even if it is off, and adds them to the report.
 type Remove = fn(&Config, &mut CleanupReport) -> Result<()>;
 
 /// How `agent cleanup` removes each feature.
@@ -61,7 +62,7 @@ fn remove_service_proxy(config: &Config, report: &mut CleanupReport) -> Result<(
     Ok(())
 }
 
-/// The web UI's data source records the flow history.
+/// `WebUi` owns the flow history, and saves it at shutdown.
 impl Feature for WebUi {
     fn stop(&self) {
         self.save_history();
