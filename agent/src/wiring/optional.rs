@@ -41,7 +41,7 @@ impl Wiring {
             mesh: self.mesh.clone(),
             consensus: self.consensus.clone(),
             ipam: self.ipam.clone(),
-            node_states: self.liveness.subscribe(),
+            liveness: self.liveness.clone(),
         };
         Multicast::start(inputs, &mut self.tasks)
     }

@@ -62,6 +62,10 @@ impl<'a> Engine<'a> {
             "multicast memberships are learned again",
         );
         let SavedState { memberships, updates } = saved.unwrap_or_default();
+        let addresses = updates.iter().filter_map(|(node, update)| {
+            Some((*node, update.announcement.as_ref()?.overlay.clone()))
+        });
+        shared.liveness.set_fallback_addresses(addresses.collect());
         shared.update_peers(|known| {
             for (node, update) in updates {
                 known.updates.entry(node).or_insert(update);

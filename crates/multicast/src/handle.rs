@@ -21,7 +21,7 @@ use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_netlink::thread;
 use weft_nftables::table::TableId;
-use weft_overlay::liveness::NodeStates;
+use weft_overlay::liveness::{Liveness, NodeStates};
 use weft_proto::api::flows::Flow;
 use weft_proto::api::multicast::{GroupStatus, MAX_LISTED_GROUPS, MulticastStatus};
 use weft_proto::api::{Condition, Health, Reason};
@@ -49,7 +49,7 @@ pub struct MulticastInputs {
     /// The source of this node's pods.
     pub ipam: Arc<IpamService>,
     /// Says which nodes are gone.
-    pub node_states: watch::Receiver<NodeStates>,
+    pub liveness: Liveness,
 }
 
 /// The handle to multicast on this node.
@@ -59,16 +59,18 @@ pub struct Multicast(Arc<Shared>);
 impl Multicast {
     /// Starts multicast if it is configured, and otherwise removes what an earlier run has left.
     pub fn start(inputs: MulticastInputs, tasks: &mut PendingTasks) -> Result<Option<Self>> {
-        let MulticastInputs { config, events, mesh, consensus, ipam, node_states } = inputs;
+        let MulticastInputs { config, events, mesh, consensus, ipam, liveness } = inputs;
         if config.multicast == MulticastDomains::Off {
             return remove(&config).map(|_| None);
         }
         let (waker, wakeup) = thread::wakeup_pipe()?;
+        let node_states = liveness.subscribe();
         let shared = Arc::new(Shared {
             config,
             mesh,
             consensus,
             ipam,
+            liveness,
             peers: Mutex::default(),
             outputs: Mutex::default(),
             announcement: watch::Sender::default(),

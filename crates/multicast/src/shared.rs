@@ -11,6 +11,7 @@ use weft_config::Config;
 use weft_host::lock;
 use weft_mesh::MeshHandle;
 use weft_netlink::thread;
+use weft_overlay::liveness::Liveness;
 use weft_proto::api::flows::Flow;
 use weft_proto::id::NodeId;
 use weft_proto::wire::multicast::{MulticastAnnouncement, MulticastUpdate};
@@ -43,6 +44,7 @@ pub(crate) struct Outputs {
 pub(crate) struct Shared {
     pub config: Arc<Config>,
     pub mesh: MeshHandle,
+    pub liveness: Liveness,
     pub consensus: ConsensusHandle,
     pub ipam: Arc<IpamService>,
     pub peers: Mutex<PeerState>,

@@ -7,7 +7,8 @@
 mod detector;
 pub(crate) mod prober;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -23,6 +24,7 @@ pub use self::detector::{NodeState, NodeStates};
 struct Shared {
     detector: Mutex<Detector>,
     states: watch::Sender<NodeStates>,
+    fallback_addresses: Mutex<BTreeMap<NodeId, Vec<IpAddr>>>,
     is_fast: AtomicBool,
     mode_changed: Notify,
 }
@@ -43,6 +45,12 @@ impl Liveness {
         if self.0.is_fast.swap(is_fast, Ordering::Relaxed) != is_fast {
             self.0.mode_changed.notify_one();
         }
+    }
+
+    /// Sets the overlay addresses to probe for nodes whose addresses are otherwise unknown. That happens
+    /// if this agent has restarted before it could store them.
+    pub fn set_fallback_addresses(&self, addresses: BTreeMap<NodeId, Vec<IpAddr>>) {
+        *lock(&self.0.fallback_addresses) = addresses;
     }
 
     /// Returns the nodes that have answered a probe. A firewall may drop the probes to the others.

@@ -51,6 +51,10 @@ impl KernelProber {
     /// Returns the source and the destination of a probe.
     fn path_to(&self, node: NodeId) -> Option<(IpAddr, SocketAddr)> {
         let mut theirs = self.addresses.overlay_of(node);
+        if theirs.is_empty() {
+            let fallback = lock(&self.liveness.0.fallback_addresses);
+            theirs.extend(fallback.get(&node).into_iter().flatten());
+        }
         // An address that the node has given back may belong to another node's pod by now.
         let ledger = self.consensus.ledger();
         theirs.retain(|ip| ledger.blocks_of(node).any(|block| block.prefix.contains(ip)));

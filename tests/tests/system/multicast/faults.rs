@@ -31,6 +31,10 @@ fn datagrams_keep_flowing_while_agents_are_down_and_restart() -> Result {
     let mut cause_faults = || -> Result {
         cluster.node_mut(3).kill9()?;
         cluster.node_mut(2).kill9()?;
+        cluster.node_mut(1).kill9()?;
+        // As if n1 had not yet stored n3's address, which it needs to probe n3's kernel.
+        let addresses = cluster.node(1).spec().state_dir().join("overlay.json");
+        cluster.node(1).exec(&["rm", "-f", &addresses.to_string_lossy()])?;
         cluster.node_mut(1).restart()?;
         cluster.node_mut(2).start()?;
         // A new group proves that the restarted agents have replaced their rules.
