@@ -70,7 +70,7 @@ mod tests {
     use crate::store::Objects;
 
     #[test]
-    fn objects_in_format_1_are_read_and_written_again() {
+    fn objects_in_format_1_survive_a_read_and_a_write() {
         let endpoint = |address: &str, serving: Value| {
             json!({"addresses": [address], "conditions": {"ready": false, "serving": serving},
                 "nodeName": null, "topology": {"kubernetes.io/hostname": "n2"}})
@@ -96,8 +96,8 @@ mod tests {
         );
         assert_eq!(format!("{:?}", all.for_local_policy("n2").addresses()), "[10.32.0.1:80]");
 
-        let again: Objects =
+        let reloaded: Objects =
             serde_json::from_value(serde_json::to_value(&objects).unwrap()).unwrap();
-        assert_eq!((again.services, again.slices), (objects.services, objects.slices));
+        assert_eq!((reloaded.services, reloaded.slices), (objects.services, objects.slices));
     }
 }
