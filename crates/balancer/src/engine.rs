@@ -55,7 +55,6 @@ pub(crate) struct Engine {
     outputs: Arc<Outputs>,
     /// In the order of [`Family::ALL`].
     tables: [TableWriter; 2],
-    has_write_failed: bool,
 }
 
 impl Engine {
@@ -74,12 +73,7 @@ impl Engine {
         let tables = [open_table(Family::V4)?, open_table(Family::V6)?];
         let previous_rules = PreviousRules::read()?;
         let startup = Startup { config, cluster, report, attachments, snapshot, previous_rules };
-        Ok(Self {
-            core: Core::new(startup, Instant::now()),
-            outputs,
-            tables,
-            has_write_failed: false,
-        })
+        Ok(Self { core: Core::new(startup, Instant::now()), outputs, tables })
     }
 
     /// Handles inputs until `should_stop` returns true.
@@ -128,7 +122,6 @@ impl Engine {
         }
         let [ipv4, ipv6] = &mut self.tables;
         let results = [write_table(ipv4, for_ipv4), write_table(ipv6, for_ipv6)];
-        self.has_write_failed = results.iter().any(Result::is_err);
         let Announcements { working_families, elections, sessions, status, writes, egress } =
             self.core.announce(&results);
         outputs.guard.set_working_families(working_families);
@@ -143,7 +136,7 @@ impl Engine {
     fn maintain(&mut self) {
         let outputs = &*self.outputs;
         // After a failed write, the old rules still serve, and would recreate the entries.
-        if !self.has_write_failed {
+        if !self.core.has_write_failed() {
             outputs.stale_flows.start_sweep();
         }
         let mut problems = Vec::from_iter(lock(&outputs.port_shortage).clone());

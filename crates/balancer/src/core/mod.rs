@@ -116,6 +116,11 @@ impl Core {
         self.previous_rules = None;
     }
 
+    /// Returns true if the last write of the rules has failed for any family.
+    pub(crate) fn has_write_failed(&self) -> bool {
+        self.kernel_error.is_some()
+    }
+
     /// Returns the keys of the BGP passwords that are needed.
     pub(crate) fn password_keys(&self) -> Vec<String> {
         self.inputs
