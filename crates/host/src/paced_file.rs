@@ -3,40 +3,74 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use crate::rate_limit::write_cooldown;
+use crate::rate_limit::TokenBucket;
 use crate::{lock, machine};
 
-/// The delay after a failed write doubles from the first to the second, or to the file's shortest
-/// pause if that is longer.
+/// The delay after a failed write doubles from this value up to [`MAX_RETRY_DELAY`] or
+/// [`Pacing::min_interval`], whichever is longer.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Replaces the file, and returns its size.
 type Write = Box<dyn Fn() -> io::Result<usize> + Send>;
 
+/// Limits the long-term rate of writes to 10 kB/s, unless [`Pacing::max_cost`] caps the cost.
+const COST_PER_BYTE: Duration = Duration::from_micros(100);
+
+/// How often a file may be written.
+#[derive(Debug, Clone, Copy)]
+pub struct Pacing {
+    /// The shortest pause after a write.
+    pub min_interval: Duration,
+    /// The least refill time that one write takes from the token bucket. A large file takes more.
+    pub min_cost: Duration,
+    /// The most refill time that one write takes.
+    pub max_cost: Duration,
+    /// The number of writes that may follow each other at `min_interval`, after a quiet period.
+    pub burst: u32,
+}
+
+impl Pacing {
+    /// Charges `budget` for a write of `bytes`, and returns the pause that must follow it.
+    pub fn charge(&self, budget: &mut TokenBucket, bytes: usize, now: Instant) -> Duration {
+        let cost = COST_PER_BYTE.saturating_mul(u32::try_from(bytes).unwrap_or(u32::MAX));
+        let cost = cost.clamp(self.min_cost, self.max_cost);
+        budget.consume(cost, now);
+        budget.wait_time(cost, self.burst, now).max(self.min_interval)
+    }
+}
+
 /// Schedules the writes of one file. The caller chooses its path and its format.
 pub struct PacedFile {
-    min_interval: Duration,
-    max_interval: Duration,
+    pacing: Pacing,
     pending: Mutex<Option<Write>>,
     has_pending: Notify,
     /// Set during a write and the pause after a successful one.
     is_pausing: AtomicBool,
-    /// Locked during a write.
+    /// Set by [`Self::close`]. The mutex also serializes the writes.
     is_closed: Mutex<bool>,
     error: Mutex<Option<String>>,
 }
 
 impl PacedFile {
-    /// Takes the shortest and the longest pause after a write. In between, it grows with the file's size.
+    /// Creates a scheduler whose pause after a write grows with the file's size, within these bounds.
     pub fn new(min_interval: Duration, max_interval: Duration) -> Arc<Self> {
-        Arc::new(Self {
+        Self::with_pacing(Pacing {
             min_interval,
-            max_interval,
+            min_cost: min_interval,
+            max_cost: max_interval,
+            burst: 1,
+        })
+    }
+
+    /// Like [`Self::new`], for a file whose writes may come in bursts.
+    pub fn with_pacing(pacing: Pacing) -> Arc<Self> {
+        Arc::new(Self {
+            pacing,
             pending: Mutex::default(),
             has_pending: Notify::new(),
             is_pausing: AtomicBool::new(false),
@@ -52,14 +86,15 @@ impl PacedFile {
         self.has_pending.notify_one();
     }
 
-    /// Returns true if a write would have to wait. A caller can then postpone a costly snapshot.
+    /// Returns true during a write and the pause after a successful one. A caller can then postpone a
+    /// costly snapshot.
     pub fn is_pausing(&self) -> bool {
         self.is_pausing.load(Ordering::Relaxed)
     }
 
     /// Does the scheduled writes on a blocking thread. Never returns.
     pub async fn run(self: Arc<Self>) {
-        let mut retry_delay = MIN_RETRY_DELAY;
+        let (mut retry_delay, mut budget) = (MIN_RETRY_DELAY, TokenBucket::default());
         loop {
             self.has_pending.notified().await;
             let this = self.clone();
@@ -68,13 +103,14 @@ impl PacedFile {
                 Ok(Ok(None)) => {}
                 Ok(Ok(Some(bytes))) => {
                     retry_delay = MIN_RETRY_DELAY;
-                    let pause = write_cooldown(bytes).clamp(self.min_interval, self.max_interval);
-                    tokio::time::sleep(pause).await;
+                    let now = tokio::time::Instant::now().into_std();
+                    tokio::time::sleep(self.pacing.charge(&mut budget, bytes, now)).await;
                 }
                 _ => {
                     self.is_pausing.store(false, Ordering::Relaxed);
                     tokio::time::sleep(retry_delay).await;
-                    retry_delay = MAX_RETRY_DELAY.max(self.min_interval).min(2 * retry_delay);
+                    let max_delay = MAX_RETRY_DELAY.max(self.pacing.min_interval);
+                    retry_delay = max_delay.min(2 * retry_delay);
                     self.has_pending.notify_one();
                 }
             }
@@ -117,12 +153,44 @@ mod tests {
 
     #[test]
     fn large_files_are_written_at_a_bounded_rate() {
+        let pacing =
+            Pacing { min_interval: SECOND, min_cost: SECOND, max_cost: Duration::MAX, burst: 1 };
         for bytes in [200, 20_000, 2_000_000] {
-            assert!(
-                bytes as f64 / write_cooldown(bytes).as_secs_f64() <= 10_000.0,
-                "{bytes} bytes"
-            );
+            let pause =
+                pacing.charge(&mut TokenBucket::default(), bytes, Instant::now().into_std());
+            assert!(bytes as f64 / pause.as_secs_f64() <= 10_000.0, "{bytes} bytes");
         }
+    }
+
+    #[test]
+    fn a_burst_is_written_promptly_and_then_the_cost_applies() {
+        let pacing = Pacing {
+            min_interval: SECOND,
+            min_cost: 60 * SECOND,
+            max_cost: Duration::MAX,
+            burst: 3,
+        };
+        let (mut budget, mut now) = (TokenBucket::default(), Instant::now().into_std());
+        let pauses = [(); 5].map(|()| {
+            let pause = pacing.charge(&mut budget, 1, now);
+            now += pause;
+            pause.as_secs()
+        });
+        assert_eq!(pauses, [1, 1, 58, 60, 60]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_back_off_to_the_files_own_interval() {
+        let (file, start) = (PacedFile::new(30 * SECOND, 30 * SECOND), Instant::now());
+        let attempts = Arc::new(Mutex::new(Vec::new()));
+        let recorded = attempts.clone();
+        file.schedule(move || {
+            lock(&recorded).push(start.elapsed().as_secs());
+            Err(io::ErrorKind::StorageFull.into())
+        });
+        tokio::spawn(file.run());
+        sleep(100 * SECOND).await;
+        assert_eq!(*lock(&attempts), [0, 1, 3, 7, 15, 31, 61, 91]);
     }
 
     #[tokio::test(start_paused = true)]

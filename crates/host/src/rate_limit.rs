@@ -35,12 +35,6 @@ impl TokenBucket {
     }
 }
 
-/// Returns the cooldown after writing `bytes` to a frequently changing file, such as one with an
-/// entry per member in a large cluster. It limits disk wear.
-pub fn write_cooldown(bytes: usize) -> Duration {
-    Duration::from_micros(100).saturating_mul(u32::try_from(bytes).unwrap_or(u32::MAX))
-}
-
 /// Rate-limits the logging of an event that can be triggered repeatedly: an initial burst is
 /// logged, then one line per minute with the number of occurrences.
 #[derive(Debug, Default)]

@@ -154,7 +154,7 @@ impl NetworkPolicy {
         match (&self.feed, self.policy_file()) {
             (Some(feed), Some(path)) => {
                 let feed = feed.clone();
-                feed.run_cache_writer(path.into(), move || self.policy_cluster_id()).await;
+                feed.run_cache_writer(&path, move || self.policy_cluster_id()).await;
             }
             _ => std::future::pending().await,
         }

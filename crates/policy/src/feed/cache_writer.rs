@@ -3,16 +3,16 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_host::files;
+use weft_host::machine::now_ms;
+use weft_host::paced_file::{PacedFile, Pacing};
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::core::{Source, SourceState};
-use super::{Feed, Shared, State, cache};
-use weft_host::machine::{self, now_ms};
-use weft_host::rate_limit::TokenBucket;
-use weft_host::{files, lock};
+use super::{Feed, State, cache};
 
 /// Name of the policy cache file in `STATE_DIR`. Only its owner can read it.
 pub const CACHE_FILE: &str = "policy.json";
@@ -22,16 +22,18 @@ pub const CACHE_FILE: &str = "policy.json";
 const UNREACHABLE_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for an API server that responds slowly before using the policy cache.
 const SLOW_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
-const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum that a write of the policy cache takes from the token bucket that limits such
-/// writes. A large file costs [`MIN_WRITE_INTERVAL`] per 100 KiB. This limits disk wear in a
-/// cluster that changes constantly, while the burst lets occasional changes be written promptly.
-const MIN_WRITE_COST: Duration = Duration::from_secs(60);
-const WRITE_BURST: u32 = 5;
+/// Limits disk wear in a cluster that changes constantly, while the burst lets occasional changes be
+/// written promptly.
+const PACING: Pacing = Pacing {
+    min_interval: Duration::from_secs(10),
+    min_cost: Duration::from_secs(60),
+    max_cost: Duration::MAX,
+    burst: 5,
+};
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the cache is rewritten without urgent changes, because it records when it was
 /// current.
 const CACHE_REFRESH_INTERVAL: Duration = Duration::from_secs(600);
-const WRITE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Returns true if the feed should fall back to the cache, `elapsed` after its start.
 ///
@@ -45,58 +47,29 @@ pub(super) fn should_use_cache(sources: &[SourceState], elapsed: Duration) -> bo
     elapsed >= SLOW_SYNC_TIMEOUT || elapsed >= UNREACHABLE_SYNC_TIMEOUT && (failing || silent)
 }
 
-/// Tracks and rate-limits the writes of the cache file.
-#[derive(Debug, Default)]
+/// Tracks which changes the cache file has.
 pub(super) struct CacheWriter {
-    /// The cache's change count at the last write, and the time of that write.
-    written: Option<(u64, Instant)>,
-    /// The cost of writing a file of the current size, which is taken from `budget`.
-    write_cost: Duration,
-    budget: TokenBucket,
-    /// The time and error of the last write, if it failed.
-    failure: Option<(Instant, String)>,
+    file: Arc<PacedFile>,
+    /// The cache's change count in the last snapshot, and the time of that snapshot.
+    last_snapshot: Option<(u64, Instant)>,
 }
 
 impl CacheWriter {
-    /// Returns true if the policy cache file should be written now. `changes` is the change count
-    /// that the file should have reached.
-    fn is_due(&self, changes: u64, now: Instant) -> bool {
-        let since = |then: Instant| now.saturating_duration_since(then);
-        if self.failure.as_ref().is_some_and(|(then, _)| since(*then) < WRITE_RETRY_DELAY) {
-            return false;
-        }
-        let within_budget = self.budget.wait_time(self.write_cost, WRITE_BURST, now).is_zero();
-        self.written.is_none_or(|(written_changes, then)| {
-            within_budget
-                && since(then)
-                    >= if written_changes >= changes {
-                        CACHE_REFRESH_INTERVAL
-                    } else {
-                        MIN_WRITE_INTERVAL
-                    }
+    pub(super) fn new() -> Self {
+        Self { file: PacedFile::with_pacing(PACING), last_snapshot: None }
+    }
+
+    /// Returns true if the file needs a new snapshot. `changes` is the change count that the file
+    /// should have reached.
+    fn is_outdated(&self, changes: u64, now: Instant) -> bool {
+        self.last_snapshot.is_none_or(|(snapshot_changes, then)| {
+            snapshot_changes < changes
+                || now.saturating_duration_since(then) >= CACHE_REFRESH_INTERVAL
         })
     }
 
-    fn record_write(&mut self, changes: u64, now: Instant, path: &Path, result: io::Result<usize>) {
-        match result {
-            Ok(bytes) => {
-                (self.written, self.failure) = (Some((changes, now)), None);
-                self.write_cost =
-                    MIN_WRITE_INTERVAL.mul_f64(bytes as f64 / 102_400.0).max(MIN_WRITE_COST);
-                self.budget.consume(self.write_cost, now);
-            }
-            Err(error) => {
-                let why = format!("{}: {error}", path.display());
-                if self.failure.is_none() {
-                    tracing::warn!("cannot write the policy cache to {why}");
-                }
-                self.failure = Some((now, why));
-            }
-        }
-    }
-
     pub(super) fn condition(&self) -> Option<Condition> {
-        let (_, why) = self.failure.as_ref()?;
+        let why = self.file.error()?;
         Some(Condition::new(
             Health::Degraded,
             Reason::PolicyNotKept,
@@ -110,89 +83,86 @@ impl CacheWriter {
 impl Feed {
     /// Writes the cache to `path` forever, subject to a rate limit. `cluster` returns the cluster's
     /// ID once it is known.
-    pub async fn run_cache_writer(self, path: Arc<Path>, cluster: impl Fn() -> Option<String>) {
-        loop {
-            tokio::time::sleep(MIN_WRITE_INTERVAL / 10).await;
-            if let Some(cluster) = cluster()
-                && self.shared.state().is_write_due(false)
-            {
-                let (shared, path) = (Arc::clone(&self.shared), Arc::clone(&path));
-                let write = move || {
-                    let Shared { state, write_lock, .. } = &*shared;
-                    write_cache(state, write_lock, false, &path, &cluster);
-                };
-                // A write that panics has already logged the cause and will be retried.
-                let _ = machine::blocking(write).await;
+    pub async fn run_cache_writer(self, path: &Path, cluster: impl Fn() -> Option<String>) {
+        let file = self.shared.state().cache_writer.file.clone();
+        let schedule_writes = async {
+            loop {
+                tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
+                if !file.is_pausing()
+                    && let Some(cluster) = cluster()
+                {
+                    let mut state = self.shared.state();
+                    let urgent_changes = state.cache.urgent_changes;
+                    state.schedule_write(urgent_changes, path, &cluster);
+                }
             }
+        };
+        tokio::select! {
+            () = file.clone().run() => {}
+            () = schedule_writes => {}
         }
     }
 
     /// Writes any unsaved changes. Called before the agent exits.
     pub fn flush_cache(&self, path: &Path, cluster: &str) {
-        write_cache(&self.shared.state, &self.shared.write_lock, true, path, cluster);
+        let mut state = self.shared.state();
+        let (changes, file) = (state.cache.changes, state.cache_writer.file.clone());
+        state.schedule_write(changes, path, cluster);
+        drop(state);
+        if let Err(why) = file.flush() {
+            tracing::warn!("cannot write the policy cache to {why}");
+        }
     }
 }
 
 impl State {
-    /// Returns true if the cache should be written now. With `at_shutdown`, any unsaved change is
-    /// due.
-    fn is_write_due(&self, at_shutdown: bool) -> bool {
-        let due = if at_shutdown {
-            self.cache_writer
-                .written
-                .is_none_or(|(written_changes, _)| written_changes != self.cache.changes)
-        } else {
-            self.cache_writer.is_due(self.cache.urgent_changes, Instant::now())
-        };
+    /// Schedules the write of a snapshot, unless the file already has the first `changes` changes.
+    fn schedule_write(&mut self, changes: u64, path: &Path, cluster: &str) {
+        let now = Instant::now();
         // Write only a fully synced state, because a partial one would be taken for complete.
-        due && self.core.synced()
-    }
-
-    fn snapshot_if_due(&self, at_shutdown: bool) -> Option<Snapshot> {
-        self.is_write_due(at_shutdown).then(|| Snapshot {
-            changes: self.cache.changes,
+        if !self.core.synced() || !self.cache_writer.is_outdated(changes, now) {
+            return;
+        }
+        self.cache_writer.last_snapshot = Some((self.cache.changes, now));
+        let snapshot = Snapshot {
+            cluster: cluster.to_owned(),
             at_ms: now_ms(),
             objects: self.cache.snapshot(),
-        })
+        };
+        let path = path.to_owned();
+        self.cache_writer.file.schedule(move || snapshot.write(&path));
     }
 }
 
-/// A copy of the cached API objects, to be written to the policy cache file.
-pub(crate) struct Snapshot {
-    changes: u64,
+/// A copy of the cached API objects.
+struct Snapshot {
+    cluster: String,
     at_ms: u64,
     objects: Vec<(Source, Arc<str>)>,
 }
 
-/// Writes the cache if a write is due. At shutdown, two writers may share one temporary file. They
-/// are serialized, and each takes its snapshot under the lock, so that the newest state is written
-/// last.
-fn write_cache(
-    state: &Mutex<State>,
-    write_lock: &Mutex<()>,
-    at_shutdown: bool,
-    path: &Path,
-    cluster: &str,
-) {
-    let _guard = lock(write_lock);
-    let Some(snapshot) = lock(state).snapshot_if_due(at_shutdown) else { return };
-    let content = cache::encode(&snapshot.objects, cluster, snapshot.at_ms);
-    let result = files::replace(path, &content, files::PRIVATE_MODE).map(|()| content.len());
-    if result.is_err() {
-        // Remove the stale file, which would be trusted no matter how long writes keep failing.
-        let _ = std::fs::remove_file(path);
+impl Snapshot {
+    /// Replaces the file, and returns its size. An error starts with the path.
+    fn write(&self, path: &Path) -> io::Result<usize> {
+        let content = cache::encode(&self.objects, &self.cluster, self.at_ms);
+        if let Err(error) = files::replace(path, &content, files::PRIVATE_MODE) {
+            // Remove the stale file, which would be trusted no matter how long writes keep failing.
+            let _ = std::fs::remove_file(path);
+            return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
+        }
+        let (objects, bytes) = (self.objects.len(), content.len());
+        tracing::debug!(objects, bytes, "policy cache write finished");
+        Ok(bytes)
     }
-    tracing::debug!(
-        objects = snapshot.objects.len(),
-        bytes = content.len(),
-        "policy cache write finished"
-    );
-    lock(state).cache_writer.record_write(snapshot.changes, Instant::now(), path, result);
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
     use serde_json::json;
+    use weft_host::lock;
+    use weft_host::rate_limit::TokenBucket;
 
     use super::super::core::Op;
     use super::super::{Core, ParsedObject};
@@ -230,38 +200,62 @@ mod tests {
         assert!(!needed(&[source(true, true, true), source(false, false, true)], 2));
     }
 
+    fn synced_state() -> State {
+        let (mut core, now) = (Core::new().0, Instant::now());
+        for source in [Source::LocalPods, Source::Namespaces, Source::Policies] {
+            for update in [Update::Begin("7".into()), Update::End("7".into())] {
+                core.handle_update(source, update, now);
+            }
+        }
+        core.handle_update(Source::ClusterPolicies, Update::Failed(Failure::Absent), now);
+        let (cache, cache_writer) = (cache::ObjectCache::default(), CacheWriter::new());
+        State { core, cache, cached_at_ms: None, cache_writer, unsupported: None }
+    }
+
     #[test]
-    fn writes_are_rate_limited_and_a_full_disk_is_reported() {
+    fn an_unchanged_file_is_refreshed_every_ten_minutes() {
         let now = Instant::now();
-        let after = |s| now + Duration::from_secs(s);
-        let mut writer = CacheWriter::default();
-        assert!(writer.is_due(0, now));
-        let path = Path::new("/x/policy.json");
-        writer.record_write(1, now, path, Ok(4000));
-        assert!(!writer.is_due(2, after(9)) && writer.is_due(2, after(10)));
-        assert!(!writer.is_due(1, after(599)) && writer.is_due(1, after(600)));
-        writer.record_write(2, after(10), path, Err(io::Error::from(io::ErrorKind::StorageFull)));
-        assert!(!writer.is_due(2, after(39)) && writer.is_due(2, after(40)));
-        let condition = writer.condition().unwrap();
+        let after = |seconds| now + Duration::from_secs(seconds);
+        let mut writer = CacheWriter::new();
+        assert!(writer.is_outdated(0, now));
+        writer.last_snapshot = Some((1, now));
+        assert!(writer.is_outdated(2, now));
+        assert!(!writer.is_outdated(1, after(599)) && writer.is_outdated(1, after(600)));
+    }
+
+    #[test]
+    fn a_failed_write_is_reported_until_it_is_repeated() {
+        let (mut state, dir) = (synced_state(), TempDir::new());
+        let path = dir.join("missing").join(CACHE_FILE);
+        state.schedule_write(0, &path, "c");
+        state.cache_writer.file.flush().unwrap_err();
+        let condition = state.cache_writer.condition().unwrap();
         assert!(
             condition.reason == Reason::PolicyNotKept && condition.message.contains("policy.json"),
             "{condition:?}"
         );
-        writer.record_write(2, after(40), path, Ok(4000));
-        assert!(writer.condition().is_none());
+        std::fs::create_dir(dir.join("missing")).unwrap();
+        state.cache_writer.file.flush().unwrap();
+        assert!(state.cache_writer.condition().is_none() && cache::load(&path, "c").is_some());
+    }
+
+    #[test]
+    fn a_partial_state_is_not_written() {
+        let mut state = State { core: Core::new().0, ..synced_state() };
+        state.schedule_write(0, &TempDir::new().join(CACHE_FILE), "c");
+        assert_eq!(state.cache_writer.file.flush().unwrap(), None);
     }
 
     #[test]
     fn a_day_of_changes_does_not_wear_out_the_disk() {
         let start = Instant::now();
+        let first_pause = PACING.charge(&mut TokenBucket::default(), 4000, start);
+        assert_eq!(first_pause, Duration::from_secs(10));
         for size in [4000, 600 << 10, 8 << 20] {
-            let (mut writer, mut written) = (CacheWriter::default(), 0);
-            for second in 0..86_400 {
-                let now = start + Duration::from_secs(second);
-                if writer.is_due(second, now) {
-                    writer.record_write(second, now, Path::new("/x/policy.json"), Ok(size));
-                    written += size;
-                }
+            let (mut budget, mut now, mut written) = (TokenBucket::default(), start, 0);
+            while now < start + Duration::from_secs(86_400) {
+                written += size;
+                now += PACING.charge(&mut budget, size, now);
             }
             assert!(written < 1_000_000_000, "{written} bytes in files of {size}");
         }
@@ -270,12 +264,12 @@ mod tests {
     #[test]
     fn pod_churn_without_policies_is_rarely_written() {
         let start = Instant::now();
-        let (mut cache, mut writer) = (cache::ObjectCache::default(), CacheWriter::default());
+        let (mut cache, mut writer) = (cache::ObjectCache::default(), CacheWriter::new());
         let mut writes = |cache: &cache::ObjectCache, seconds: std::ops::Range<u64>| {
             let mut writes = 0;
             for now in seconds.map(|second| start + Duration::from_secs(second)) {
-                if writer.is_due(cache.urgent_changes, now) {
-                    writer.record_write(cache.changes, now, Path::new("/x/policy.json"), Ok(4000));
+                if writer.is_outdated(cache.urgent_changes, now) {
+                    writer.last_snapshot = Some((cache.changes, now));
                     writes += 1;
                 }
             }
@@ -306,37 +300,24 @@ mod tests {
 
     #[test]
     fn concurrent_writers_do_not_lose_the_file() {
-        let mut core = Core::new().0;
-        for source in [Source::LocalPods, Source::Namespaces, Source::Policies] {
-            for update in [Update::Begin("7".into()), Update::End("7".into())] {
-                core.handle_update(source, update, Instant::now());
-            }
-        }
-        core.handle_update(
-            Source::ClusterPolicies,
-            Update::Failed(Failure::Absent),
-            Instant::now(),
-        );
-        let (cache, cache_writer) = (cache::ObjectCache::default(), CacheWriter::default());
-        let (state, write_lock) = (
-            Mutex::new(State { core, cache, cached_at_ms: None, cache_writer, unsupported: None }),
-            Mutex::default(),
-        );
-        let dir = TempDir::new();
-        let path = dir.join(CACHE_FILE);
+        let (state, dir) = (Mutex::new(synced_state()), TempDir::new());
+        let (path, file) = (dir.join(CACHE_FILE), lock(&state).cache_writer.file.clone());
         std::thread::scope(|threads| {
             for _ in 0..2 {
                 threads.spawn(|| {
                     for _ in 0..50 {
-                        lock(&state).cache.changes += 1;
-                        write_cache(&state, &write_lock, true, &path, "c");
+                        let mut state = lock(&state);
+                        state.cache.changes += 1;
+                        state.schedule_write(u64::MAX, &path, "c");
+                        drop(state);
+                        file.flush().unwrap();
                         assert!(path.exists());
                     }
                 });
             }
         });
         let state = lock(&state);
-        assert_eq!(state.cache_writer.written.map(|(changes, _)| changes), Some(100));
-        assert!(state.cache_writer.failure.is_none() && cache::load(&path, "c").is_some());
+        assert_eq!(state.cache_writer.last_snapshot.map(|(changes, _)| changes), Some(100));
+        assert!(file.error().is_none() && cache::load(&path, "c").is_some());
     }
 }

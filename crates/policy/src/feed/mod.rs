@@ -115,8 +115,6 @@ type Message = (Source, Update<Object<ParsedObject>>);
 /// submitting them, so that the engine receives them in that order.
 struct Shared {
     state: Mutex<State>,
-    /// Held while the cache file is written.
-    write_lock: Mutex<()>,
     engine: EngineHandle,
     /// Signaled when the API server starts to serve ClusterNetworkPolicies.
     crd_installed: Notify,
@@ -221,12 +219,11 @@ impl Feed {
             core: Core::new().0,
             cache: ObjectCache::default(),
             cached_at_ms: None,
-            cache_writer: cache_writer::CacheWriter::default(),
+            cache_writer: cache_writer::CacheWriter::new(),
             unsupported: None,
         };
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
-            write_lock: Mutex::default(),
             engine: engine.clone(),
             crd_installed: Notify::new(),
         });
