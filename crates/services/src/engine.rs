@@ -73,6 +73,8 @@ pub(crate) struct Engine {
     protected: watch::Receiver<Arc<Protected>>,
     /// The protected frontends that the rules of the previous run are known to lack.
     previously_refused: BTreeSet<Frontend>,
+    /// The frontends in the rules of the previous run, until the first sync. The cache file may lack some.
+    adopted_frontends: BTreeSet<Frontend>,
     published: Published,
     cache: CacheWriter,
     store: Store,
@@ -103,6 +105,7 @@ impl Engine {
             config,
             protected,
             previously_refused: BTreeSet::new(),
+            adopted_frontends: writer.read_frontends()?,
             store: Store::new(node),
             kube_proxy_node_ports: None,
             writer,
@@ -234,8 +237,9 @@ impl Engine {
             node_settings(configured, self.kube_proxy_node_ports.clone(), &pod_cidrs, &self.store);
         let mut table = lock(&self.published.table);
         if is_first {
-            // Services from the cache file may have been deleted since.
+            // The Services of the previous run may have been deleted since.
             self.store.changed.extend(table.services().map(|service| service.name.clone()));
+            self.cleanup.add_frontends(std::mem::take(&mut self.adopted_frontends).into_iter());
         }
         let needs_rebuild = is_first || table.settings != settings;
         table.settings = settings;

@@ -44,10 +44,15 @@ impl CleanupRequest {
 
     /// Adds the old or the new version of a changed Service.
     pub(crate) fn add_service(&mut self, service: &CompiledService) {
-        let frontends = service.ports.iter().flat_map(ServicePort::frontends).map(|(_, it)| it);
-        self.udp_frontends.extend(frontends.filter(|it| it.protocol == IPPROTO_UDP));
-        self.conntrack |= !self.udp_frontends.is_empty();
+        let frontends = service.ports.iter().flat_map(ServicePort::frontends);
+        self.add_frontends(frontends.map(|(_, frontend)| frontend));
         self.affinity |= service.affinity_timeout_s.is_some();
+    }
+
+    /// Adds frontends that may have changed or may no longer exist.
+    pub(crate) fn add_frontends(&mut self, frontends: impl Iterator<Item = Frontend>) {
+        self.udp_frontends.extend(frontends.filter(|frontend| frontend.protocol == IPPROTO_UDP));
+        self.conntrack |= !self.udp_frontends.is_empty();
     }
 
     pub(crate) fn merge(&mut self, other: Self) {

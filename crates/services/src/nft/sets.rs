@@ -87,8 +87,13 @@ pub(crate) enum Set {
 }
 
 impl Set {
-    fn all() -> impl Iterator<Item = (Self, Family)> {
+    /// Returns the maps whose keys are frontends.
+    pub(crate) fn frontend_maps() -> impl Iterator<Item = Self> {
         let scopes = [Scope::Internal, Scope::External, Scope::Local];
+        scopes.map(Self::Addresses).into_iter().chain(scopes.map(Self::NodePorts))
+    }
+
+    fn all() -> impl Iterator<Item = (Self, Family)> {
         let others = [
             Self::Endpoints,
             Self::ClusterIps,
@@ -99,8 +104,7 @@ impl Set {
             Self::Timeouts,
             Self::Affinity,
         ];
-        let sets = scopes.map(Self::Addresses).into_iter().chain(scopes.map(Self::NodePorts));
-        sets.chain(others).flat_map(|set| Family::ALL.map(|family| (set, family)))
+        Self::frontend_maps().chain(others).flat_map(|set| Family::ALL.map(|family| (set, family)))
     }
 
     /// Returns the name, without a generation.
@@ -243,6 +247,13 @@ fn encode_port(port: u16) -> [u8; 4] {
 fn encode_frontend(Frontend { ip, protocol, port }: Frontend) -> Vec<u8> {
     let address = if ip.is_unspecified() { Vec::new() } else { octets(ip) };
     [&address[..], &[protocol, 0, 0, 0], &encode_port(port)].concat()
+}
+
+/// Decodes a key of one of the [`Set::frontend_maps`].
+pub(crate) fn decode_frontend(key: &[u8], family: Family) -> Option<Frontend> {
+    let (address, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk()?;
+    let ip = if address.is_empty() { family.unspecified() } else { ip(address)? };
+    Some(Frontend { ip, protocol, port: u16::from_be_bytes([high, low]) })
 }
 
 pub(crate) fn encode_endpoint(endpoint: SocketAddr) -> Vec<u8> {

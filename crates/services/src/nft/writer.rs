@@ -8,11 +8,14 @@ use weft_nftables::layout::Stage;
 use weft_nftables::managed::ManagedTable;
 use weft_nftables::set::Element;
 use weft_nftables::verify::Structure;
+use weft_proto::Family;
 
 use super::TABLE;
 use super::rules::{RuleBuilder, chain_of};
-use super::sets::{Delta, Key, SharedRule, Value, encode_endpoint, set_specs};
-use crate::model::NodeSettings;
+use super::sets::{
+    Delta, Key, Set, SharedRule, Value, decode_frontend, encode_endpoint, set_specs,
+};
+use crate::model::{Frontend, NodeSettings};
 
 pub(crate) struct TableWriter {
     pub table: ManagedTable,
@@ -23,6 +26,18 @@ pub(crate) struct TableWriter {
 impl TableWriter {
     pub(crate) fn open() -> Result<Self, NetlinkError> {
         Ok(Self { table: ManagedTable::adopt(TABLE, set_specs())?, shared_rules: BTreeSet::new() })
+    }
+
+    /// Returns the frontends that the kernel has.
+    pub(crate) fn read_frontends(&mut self) -> Result<BTreeSet<Frontend>, NetlinkError> {
+        let mut frontends = BTreeSet::new();
+        for map in Set::frontend_maps() {
+            for family in Family::ALL {
+                let keys = self.table.reader().read_keys_of_all_generations(map.name(family))?;
+                frontends.extend(keys.iter().filter_map(|key| decode_frontend(key, family)));
+            }
+        }
+        Ok(frontends)
     }
 
     /// Creates an empty generation of sets, which [`Self::apply`] then fills.

@@ -53,7 +53,15 @@ fn udp_flows_leave_removed_endpoints_and_tcp_connections_stay() -> Result {
     lab.api()?.delete("services", "default", "web")?;
     wait_flows(None)?;
     ensure!(tcp.request()?.server == "b");
-    Ok(())
+
+    // The Service is deleted while the agent is down, and the cache file does not list it.
+    lab.serve("b")?;
+    wait_flows(Some("b"))?;
+    lab.cluster.node_mut(1).kill9()?;
+    std::fs::remove_file(lab.node(1).spec().state_dir().join("services.json"))?;
+    lab.api()?.delete("services", "default", "web")?;
+    lab.cluster.node_mut(1).start()?;
+    wait_flows(None)
 }
 
 #[test]
