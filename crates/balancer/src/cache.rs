@@ -8,9 +8,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use weft_host::files;
 use weft_host::paced_file::PacedFile;
+use weft_proto::api::Reason;
 
 use crate::plan::lan::LanView;
 use crate::plan::routes::Passwords;
+use crate::problem::Problem;
 use crate::settings::ValidSpecs;
 use crate::store::Objects;
 
@@ -20,6 +22,8 @@ const FORMAT_VERSION: u32 = 1;
 /// The shortest and longest time between two writes. In between, it grows with the file's size.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_WRITE_INTERVAL: Duration = Duration::from_secs(60);
+const UNWRITABLE_HINT: &str = "free disk space or make the directory writable; the node needs this \
+    file to boot while the API server is down";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
@@ -66,8 +70,27 @@ impl Cache {
         });
     }
 
-    /// Describes the error of the latest write, if it failed.
-    pub(crate) fn error(&self) -> Option<String> {
-        Some(format!("cannot write {}: {}", self.path.display(), self.file.error()?))
+    /// Returns a problem while the file is outdated because it cannot be written.
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let why = format!("cannot write {}: {}", self.path.display(), self.file.error()?);
+        let mut problem = Problem::new(Reason::LoadBalancerFailed, &why);
+        UNWRITABLE_HINT.clone_into(&mut problem.condition.hint);
+        Some(problem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_write_points_to_the_disk() {
+        let cache = Cache::new(Path::new("/dev/null"));
+        assert_eq!(cache.problem(), None);
+        cache.schedule_write(Snapshot::default());
+        cache.file.flush().unwrap_err();
+        let condition = cache.problem().unwrap().condition;
+        assert!(condition.message.contains(FILE), "{condition:?}");
+        assert!(condition.hint.starts_with("free disk space"), "{condition:?}");
     }
 }

@@ -141,11 +141,9 @@ impl Engine {
         }
         let mut problems = Vec::from_iter(lock(&outputs.port_shortage).clone());
         problems.extend(outputs.guard.problem());
-        let sweep_error = outputs
-            .stale_flows
-            .error()
-            .map(|error| format!("cannot delete conntrack entries: {error}"));
-        for why in outputs.cache.error().into_iter().chain(sweep_error) {
+        problems.extend(outputs.cache.problem());
+        if let Some(error) = outputs.stale_flows.error() {
+            let why = format!("cannot delete conntrack entries: {error}");
             problems.push(Problem::new(Reason::LoadBalancerFailed, &why));
         }
         let probed_nodes = lock(&outputs.probed_nodes).clone();

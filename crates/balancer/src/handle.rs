@@ -241,9 +241,9 @@ impl Balancer {
         self.is_stopping.store(true, Ordering::Relaxed);
         lock(&self.engine).take().map(JoinHandle::join);
         if self.outputs.cache.file.flush().is_err()
-            && let Some(why) = self.outputs.cache.error()
+            && let Some(problem) = self.outputs.cache.problem()
         {
-            tracing::warn!("{why}");
+            tracing::warn!("{}", problem.condition.message);
         }
     }
 

@@ -313,12 +313,14 @@ fn only_repeated_kernel_errors_give_the_address_away_and_are_reported() {
     world.is_kernel_rejecting = true;
     world.core.record_damage();
     world.step();
+    assert!(world.core.has_write_failed(), "a sweep would run while the old rules serve");
     assert_eq!(world.priority(), working);
     assert!(!world.wait(PROBLEM_DEBOUNCE_DELAY).contains(&Reason::LoadBalancerFailed));
     assert!(world.priority() < working);
     assert!(world.wait(SECOND).contains(&Reason::LoadBalancerFailed));
     world.is_kernel_rejecting = false;
     assert!(!world.wait(2 * SECOND).contains(&Reason::LoadBalancerFailed));
+    assert!(!world.core.has_write_failed());
     assert_eq!(world.priority(), working);
 }
 
