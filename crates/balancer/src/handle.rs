@@ -377,5 +377,6 @@ pub fn remove(config: &Config) -> Result<bool> {
         .context("cannot remove the load balancer's ARP and NDP rules")?;
     let had_rules =
         TableId::remove_ip_tables(TABLE).context("cannot remove the load balancer's rules")?;
+    weft_nftables::disabled::register(TABLE);
     Ok(had_responder || had_rules)
 }

@@ -13,15 +13,15 @@ use weft_netlink::socket_filter::STATIC_STATES;
 use weft_netlink::uapi::*;
 use weft_nftables::batch::is_for_table;
 
-/// Returns true if an nftables event concerns weft's table, a table of another version of weft, or
-/// foreign chains that may drop pod traffic.
+/// Returns true if an nftables event concerns weft's table, a table of another version of weft or of
+/// a feature that is off, or foreign chains that may drop pod traffic.
 pub fn is_relevant_nft_event(kind: u16, payload: &[u8]) -> bool {
-    let is_unknown_table = [NFT_MSG_NEWTABLE, NFT_MSG_DELTABLE].contains(&(kind as u8))
-        && WeftTable::parse(payload).is_some_and(|table| table.is_unknown());
+    let is_unwanted_table = [NFT_MSG_NEWTABLE, NFT_MSG_DELTABLE].contains(&(kind as u8))
+        && WeftTable::parse(payload).is_some_and(|table| table.is_unknown() || table.is_disabled());
     forward_chains::is_relevant_event(kind as u8, payload)
         || is_for_table(payload, NFT_TABLE)
         || is_for_table(payload, ADOPTED)
-        || is_unknown_table
+        || is_unwanted_table
 }
 
 /// Returns true if an rtnetlink event requires a reconcile. `devices` holds the indexes of the

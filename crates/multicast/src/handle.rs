@@ -255,5 +255,7 @@ fn pod_reference(pod: &LocalPod) -> ObjectReference {
 /// Removes the multicast rules and the saved memberships. Returns whether there were rules.
 pub fn remove(config: &Config) -> Result<bool> {
     let _ = std::fs::remove_file(config.run_dir.join(engine::STATE_FILE));
-    TableId::remove_ip_tables(TABLE).context("cannot remove the multicast rules")
+    let existed = TableId::remove_ip_tables(TABLE).context("cannot remove the multicast rules")?;
+    weft_nftables::disabled::register(TABLE);
+    Ok(existed)
 }

@@ -1,11 +1,13 @@
 //! nftables over netlink.
 //!
 //! A feature describes its rules with [`expr`], its chains with [`chain`] and its sets with [`set`].
-//! [`layout`] says where a chain attaches. [`managed`] writes the table and notices damage, and
+//! [`layout`] defines each chain's hook and priority. [`managed`] writes the table and notices damage,
+//! [`repairs`] counts the repairs, and [`disabled`] deletes the tables of features that are off.
 //! [`render`] formats rules for people and for tests.
 
 pub mod batch;
 pub mod chain;
+pub mod disabled;
 pub mod expr;
 pub mod fib;
 pub mod layout;

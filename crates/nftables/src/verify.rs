@@ -44,6 +44,8 @@ pub enum Damage {
     Table,
     /// This chain is missing or unknown, or has another hook, policy or rule.
     Chain(String),
+    /// Another program has created the table of a feature that is off.
+    FeatureOff,
     /// The kernel has rejected a request.
     Rejected(NetlinkError),
 }
@@ -54,6 +56,9 @@ impl fmt::Display for Damage {
             Self::ForeignChange => f.write_str("another program has changed it"),
             Self::Table => f.write_str("it is missing or dormant"),
             Self::Chain(name) => write!(f, "the chain {name} has changed"),
+            Self::FeatureOff => {
+                f.write_str("another program has created it, but its feature is off")
+            }
             Self::Rejected(error) => write!(f, "the kernel has rejected a request: {error}"),
         }
     }

@@ -86,7 +86,7 @@ impl ServiceProxy {
         let kubernetes = kubernetes.filter(|_| config.service_proxy != ServiceProxyMode::ForceOff);
         let Some((kube, events)) = kubernetes else { return remove(&config).map(|_| None) };
         if !must_serve(&config)? {
-            return Ok(None);
+            return remove(&config).map(|_| None);
         }
         let state = Published::default();
         let cache = CacheWriter::new(&config.state_dir, state.table.clone());
@@ -239,5 +239,7 @@ fn service_reference((name, uid): &(String, String)) -> ObjectReference {
 pub fn remove(config: &Config) -> Result<bool> {
     let _ = std::fs::remove_file(config.state_dir.join(cache::FILE));
     sysctls::restore_route_localnet(&config.run_dir).context("cannot turn off route_localnet")?;
-    TABLE.remove().context("cannot remove the rules for Services")
+    let existed = TABLE.remove().context("cannot remove the rules for Services")?;
+    weft_nftables::disabled::register(TABLE.name);
+    Ok(existed)
 }

@@ -259,7 +259,7 @@ fn write_dataplane(out: &mut MetricsWriter, status: &Status) {
         d.repairs,
     );
     if !status.table_repairs.is_empty() {
-        let help = "Rebuilds of an nftables table after another program may have changed it.";
+        let help = "Repairs of an nftables table after another program may have changed it.";
         let counts =
             status.table_repairs.iter().map(|(table, count)| (table.as_str(), *count as f64));
         out.labeled(("weft_nftables_repairs_total", "counter", help), "table", counts);

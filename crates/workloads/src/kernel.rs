@@ -135,7 +135,9 @@ impl KernelFlows {
 
 /// Deletes the tables, and returns whether any existed.
 pub fn remove() -> Result<bool, NetlinkError> {
-    TableId::remove_ip_tables(tables::FLOWS)
+    let existed = TableId::remove_ip_tables(tables::FLOWS)?;
+    weft_nftables::disabled::register(tables::FLOWS);
+    Ok(existed)
 }
 
 fn table_id(family: Family) -> TableId {

@@ -9,10 +9,10 @@ use weft_lab::netns::Netns;
 use weft_nftables::layout::Stage;
 use weft_proto::api::{Reason, Status};
 use weft_tests::apiserver::objects;
-use weft_tests::conditions::wait_condition;
+use weft_tests::conditions::{wait_condition, wait_healthy};
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::services::service;
-use weft_tests::{Node, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 use crate::leftovers::ALL_FEATURES;
 use crate::load_balancer::lab::resource;
@@ -208,4 +208,22 @@ fn a_program_that_keeps_deleting_a_table_is_reported() -> Result {
     let condition = wait_condition(node, &Reason::KernelFight)?;
     ensure!(condition.message.contains("ip weft-lb"), "{condition:?}");
     Ok(())
+}
+
+/// A firewall that reloads a saved ruleset restores the tables that existed when it was saved.
+#[test]
+fn the_tables_of_features_that_are_off_stay_deleted() -> Result {
+    let cluster = Cluster::builder().nodes(1).kubernetes().env("EXPECT_NPC", "0").start()?;
+    let node = cluster.node(1);
+    for (table, ..) in &TABLES[1..] {
+        node.exec(&["nft", &format!("add table {table}")])?;
+    }
+    wait_until("the tables to be deleted", WAIT_TIMEOUT, || {
+        let listing = node.exec(&["nft", "list tables"])?;
+        ensure!(listing == "table inet weft\n", "{listing}");
+        let counts = node.status()?.table_repairs;
+        ensure!(TABLES[1..].iter().all(|(table, ..)| counts.get(*table) == Some(&1)), "{counts:?}");
+        Ok(true)
+    })?;
+    wait_healthy([node])
 }

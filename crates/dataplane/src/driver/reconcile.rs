@@ -73,7 +73,7 @@ impl Driver {
         self.schedule.repair_streak = if no_changes { 0 } else { self.schedule.repair_streak + 1 };
         self.check_forward_chains();
         self.check_other_cni_rules();
-        self.check_unknown_tables();
+        self.reconcile_other_tables();
         self.reconcile_policy_routing();
         self.diagnostics
             .conditions
@@ -196,9 +196,9 @@ impl Driver {
         }
     }
 
-    /// Reports the tables that another version of weft has left.
-    fn check_unknown_tables(&mut self) {
-        match weft_tables::check(&mut self.sockets.nft) {
+    /// Deletes the tables of features that are off, and reports those of other versions of weft.
+    fn reconcile_other_tables(&mut self) {
+        match weft_tables::reconcile(&mut self.sockets.nft) {
             Ok(found) => drop(self.diagnostics.conditions.insert("tables", Vec::from_iter(found))),
             Err(error) => tracing::debug!(%error, "cannot list the nftables tables"),
         }

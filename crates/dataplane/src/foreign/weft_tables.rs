@@ -8,6 +8,7 @@ use weft_netlink::codec::{attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::batch::Batch;
+use weft_nftables::disabled;
 use weft_nftables::layout::tables::{API_VIP, NFT_TABLE, PERSISTENT};
 use weft_nftables::render::family_name;
 use weft_proto::api::{Condition, Reason};
@@ -33,6 +34,11 @@ impl WeftTable {
 
     pub(crate) fn is_unknown(&self) -> bool {
         !PERSISTENT.contains(&self.name.as_str()) && !self.serves_api_vip()
+    }
+
+    /// Returns true if the table belongs to a feature that is off.
+    pub(crate) fn is_disabled(&self) -> bool {
+        disabled::is_registered(&self.name)
     }
 
     /// Returns true if the table belongs to `agent api-vip`.
@@ -80,10 +86,16 @@ fn list(nft: &mut NetlinkSocket) -> Result<Vec<WeftTable>, NetlinkError> {
     })
 }
 
-/// Returns a condition if the kernel has `weft` tables that this version does not know.
-pub(crate) fn check(nft: &mut NetlinkSocket) -> Result<Option<Condition>, NetlinkError> {
-    let mut tables = list(nft)?;
-    tables.retain(WeftTable::is_unknown);
+/// Deletes the tables of the features that are off. Returns a condition if the kernel has `weft` tables
+/// that this version does not know or cannot delete.
+pub(crate) fn reconcile(nft: &mut NetlinkSocket) -> Result<Option<Condition>, NetlinkError> {
+    let mut tables = Vec::new();
+    for table in list(nft)? {
+        let removal = disabled::remove_if_registered(table.family, &table.name);
+        if removal.is_err() || table.is_unknown() {
+            tables.push(table);
+        }
+    }
     if tables.is_empty() {
         return Ok(None);
     }

@@ -94,5 +94,8 @@ pub fn remove() -> Result<bool, PolicyError> {
     if existed {
         kernel::remove(&mut nft).map_err(failed)?;
     }
-    Ok(crate::dns::table::remove().map_err(failed)? || existed)
+    let had_dns_table = crate::dns::table::remove().map_err(failed)?;
+    weft_nftables::disabled::register(TABLE);
+    weft_nftables::disabled::register(weft_nftables::layout::tables::DNS);
+    Ok(existed || had_dns_table)
 }
