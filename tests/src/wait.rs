@@ -7,13 +7,20 @@ use anyhow::{Result, bail};
 /// Default timeout of tests. It is long enough for a busy machine, but shorter than the agent's 30
 /// s full resync interval, so that a resync cannot hide a missed event.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(25);
-const CONDITION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Upper bound on how long one sleep between polls takes on a busy machine.
 const STALL_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// Returns how long the whole machine was stalled, given the actual duration of one sleep.
 fn stall_time(slept: Duration) -> Duration {
     slept.saturating_sub(STALL_THRESHOLD)
+}
+
+/// Returns the pause before the next poll. Long waits poll less often, because most conditions query an
+/// agent or start a process. The pause adds at most 20 ms or 5% to the measured time.
+fn poll_interval(waited: Duration) -> Duration {
+    (waited / 20).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
 /// Polls until `condition` returns true, and returns the time waited. An error from `condition`
@@ -31,7 +38,7 @@ pub fn wait_until(
             Ok(true) => return Ok(start.elapsed()),
             _ if start.elapsed() < timeout + stalled_for => {
                 let sleep_start = Instant::now();
-                std::thread::sleep(CONDITION_POLL_INTERVAL);
+                std::thread::sleep(poll_interval(start.elapsed()));
                 stalled_for += stall_time(sleep_start.elapsed());
             }
             Ok(false) => bail!("timed out after {timeout:?} waiting for: {what}"),
@@ -56,7 +63,7 @@ mod tests {
 
     #[test]
     fn machine_stall_does_not_count_toward_the_timeout() {
-        assert_eq!(stall_time(2 * CONDITION_POLL_INTERVAL), Duration::ZERO);
+        assert_eq!(stall_time(2 * MAX_POLL_INTERVAL), Duration::ZERO);
         assert_eq!(stall_time(STALL_THRESHOLD + WAIT_TIMEOUT), WAIT_TIMEOUT);
     }
 }
