@@ -4,9 +4,10 @@
 #   make build                    the same, plus the kubectl plugin and the tools for tests
 #   make test                     run all tests, including those with real packets (root or sudo);
 #                                 ARGS="faults:: chaos::" selects tests by name
-#   make smoke                    send real packets through every feature, on the build of test-quick
+#   make smoke                    send real packets through every feature, on the lab's build
 #   make test-quick ARGS=policy::   run system tests on an unoptimized, incremental build
-#   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run
+#   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run;
+#                                 JOBS=2: two clusters at a time, with nextest
 #   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
 #                                 DIR; PROXY=iptables: kube-proxy's mode; FAMILY=4 or 6: single stack
 #   make e2e-upgrade [FROM=v0.1.0]   upgrade, roll back and remove weft on Kubernetes, with all features
@@ -73,6 +74,10 @@ export WEFT_CACHE ?= $(HOME)/.cache/weft
 export CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS ?= true
 image push release: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := false
 bench-%: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := false
+export RUSTC_WRAPPER ?= $(CURDIR)/.cargo/rustc-wrapper
+# Benchmarks that are written as tests must be optimized. Cargo ignores a change of the wrapper, but it
+# builds them separately anyway, because they have no overflow checks.
+bench-%: RUSTC_WRAPPER :=
 # All targets use the same cargo options, so that nothing is built twice.
 CARGO_TEST := cargo test --release --locked --workspace
 
@@ -144,8 +149,13 @@ SMOKE := lab::three_nodes_six_pods dual_stack::over_an_ipv6_underlay services::s
     load_balancer::bgp::connections_survive_when_bird multicast::delivery::every_size \
     flow_history::the_dialed_address takeover::flannel_pods_migrate \
     ipv6_only::a_host_port detours::no_packet_is_relayed_twice diagnose::test::passes_on_a_healthy_cluster
+smoke: export WEFT_BIN_DIR := $(CURDIR)/target/$(LAB)
+smoke: PROFILE := $(if $(filter programs,$(LAB)),release,lab)
 smoke:
-	@$(MAKE) --no-print-directory test-quick ARGS="$(SMOKE)"
+	@bash tests/setup.sh test
+	@$(MAKE) --no-print-directory $(LAB)
+	@skip=$$(bash tests/unsupported) && \
+	    bash tests/run.sh 'cargo test --profile $(PROFILE) --locked --workspace --test system' $(SMOKE) $$skip
 
 test-encryption: IN_VM := encryption:: nat::with_encryption addresses_move_with_encryption groups_work_with_encryption
 test-cards: IN_VM := fast_path::cards
@@ -254,14 +264,17 @@ e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
 # The tests with kubeadm, Helm, CronJobs or kube-proxy's nftables mode need a current Kubernetes.
 e2e: E2E ?= e2e --skip e2e::lifecycle $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::service_proxy --skip e2e::tenant --skip least_privilege --skip domain_names --skip multicast --skip k3s)
+e2e: ONE_BY_ONE = $(CARGO_TEST) --test system -- --ignored --nocapture --test-threads 1
+e2e: IN_PARALLEL = cargo nextest run --release --locked --workspace --test system \
+    --profile e2e --test-threads $(JOBS) --run-ignored only --
 e2e:
+	$(if $(JOBS),@cargo nextest --version >/dev/null)
 	@bash tests/kubernetes/check "$(KUBERNETES)" "$(PROXY)" "$(FAMILY)"
 	@bash tests/kubernetes/build
 	@$(MAKE) --no-print-directory build
 	$(BIN)/weft-image --bin-dir $(BIN) --out-dir target/image-e2e
 	WEFT_IMAGE=$(CURDIR)/target/image-e2e/weft-docker.tar WEFT_E2E_SHORT=$(SHORT) \
-	    $(CARGO_TEST) --test system -- \
-	    $(E2E) --ignored --nocapture --test-threads 1 $(ARGS)
+	    $(if $(JOBS),$(IN_PARALLEL),$(ONE_BY_ONE)) $(E2E) $(ARGS)
 
 e2e-upgrade:
 	@previous=$$(bash tests/upgrade/previous $(or $(FROM),1c5d3994)) && \

@@ -28,6 +28,8 @@ need_compiler() { # PACKAGE COMMAND LIBRARY
     [ "$("$2" -print-file-name=libc.a 2>/dev/null || echo libc.a)" != libc.a ] || missing+=("$3")
 }
 need_compiler gcc gcc libc6-dev
+# For .ci/run.
+need make make
 case $purpose in
 aarch64) need_compiler gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc libc6-dev-arm64-cross ;;
 x86_64) need_compiler gcc-x86-64-linux-gnu x86_64-linux-gnu-gcc libc6-dev-amd64-cross ;;
@@ -56,6 +58,7 @@ if [ "$purpose" = test ] || [ "$purpose" = scripts ]; then
     # For tests/pypi. Debian ships venv support in a separate package.
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     need shellcheck shellcheck
+    need git git
 fi
 if [ "$purpose" = test ] || [ "$purpose" = release ]; then
     need dpkg dpkg-deb
@@ -75,8 +78,6 @@ if [ "$purpose" = test ]; then
     need avahi-daemon avahi-daemon
     need cyclonedds-tools ddsperf
     need podman podman
-    # For .ci/run.
-    need make make
     need crun crun
     need util-linux nsenter unshare setpriv
     need bsdutils script

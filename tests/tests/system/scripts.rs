@@ -162,7 +162,8 @@ fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
     let machine = MockMachine::new(&[cargo, micromamba, ("make", "")])?;
     machine.run(".ci/run", &[])?;
     ensure!(machine.calls("conda-forge cargo-deny")? == 1);
-    for target in ["lint", "scripts", "bpf-check", "deny", "kubernetes", "test", "sim", "e2e"] {
+    let checks = ["lint", "scripts", "bpf-check", "deny"];
+    for target in checks.into_iter().chain(["build-tests", "kubernetes", "test", "sim", "e2e"]) {
         ensure!(machine.calls(&format!("make {target}"))? == 1, "{target}");
         // 124 is the exit status of a timeout.
         let make = format!("[ \"$1\" != {target} ] || exit 124");
@@ -185,7 +186,8 @@ fn the_stages_that_github_runs_cover_every_step_of_ci() -> Result {
         serde_saphyr::from_str(&fs::read_to_string(manifest::path(".github/workflows/ci.yml"))?)?;
     let stages: Vec<String> =
         serde_json::from_value(workflow["jobs"]["run"]["strategy"]["matrix"]["stage"].clone())?;
-    let mut in_stages = BTreeSet::from(["make build-tests".to_owned()]);
+    // A stage builds and installs what it needs on its own.
+    let mut in_stages = BTreeSet::from(["make build-tests", "make kubernetes"].map(String::from));
     for stage in &stages {
         in_stages.extend(make_calls(&[stage])?);
         let failing = MockMachine::new(&[("cargo", ""), ("make", "exit 1")])?;
