@@ -16,17 +16,18 @@ const SLICES: &str = "endpointslices";
 /// A Service with its endpoints.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServiceView {
-    /// The Service. Only a LoadBalancer has all its labels, its annotations and its selector.
+    /// The Service. Unless its type is LoadBalancer, its annotations, its selector and most of its labels
+    /// are dropped.
     pub service: Arc<Service>,
     /// The slices that proxies use, by `namespace/name`.
     pub slices: BTreeMap<String, Arc<Slice>>,
 }
 
-/// What has happened since a subscriber last asked.
+/// The changes since the subscriber's last batch.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceChanges {
-    /// Whether both collections have been listed. Until then, there are no views. The first changes
-    /// after that have all Services.
+    /// Whether Services and EndpointSlices have both been listed. Until then, there are no views. The
+    /// first batch after that has all Services.
     pub is_complete: bool,
     /// The changed Services by `namespace/name`. A deleted one has no view.
     pub views: Vec<(String, Option<ServiceView>)>,
@@ -111,7 +112,7 @@ impl ServiceIndex {
 #[derive(Default)]
 struct State {
     index: ServiceIndex,
-    /// The keys that each subscriber has not taken yet.
+    /// For each subscriber, the keys of the changed Services that have not been delivered yet.
     pending: Vec<Weak<Mutex<BTreeSet<String>>>>,
 }
 
@@ -129,7 +130,8 @@ pub(super) enum CatalogUpdate {
 }
 
 impl ServiceCatalog {
-    /// Subscribes to the Services that `keep` accepts. The others count as deleted.
+    /// Subscribes to the Services that `keep` accepts. The others count as deleted. Call this before
+    /// [`Self::run`].
     pub fn subscribe(&self, keep: fn(&Service) -> bool) -> Subscription {
         let pending = Arc::default();
         lock(&self.state).pending.push(Arc::downgrade(&pending));
@@ -182,7 +184,7 @@ pub struct Subscription {
     changed: watch::Receiver<()>,
     pending: Arc<Mutex<BTreeSet<String>>>,
     keep: fn(&Service) -> bool,
-    /// The Services that the subscriber has.
+    /// The keys of the Services that were delivered and have not been deleted since.
     delivered: BTreeSet<String>,
     /// The fields `is_complete` and `failures` of the last changes.
     last_health: (bool, BTreeMap<&'static str, Option<Failure>>),
@@ -193,14 +195,14 @@ impl Subscription {
     pub async fn forward<M>(mut self, sender: mpsc::Sender<M>, wrap: fn(ServiceChanges) -> M) {
         while self.changed.changed().await.is_ok() {
             let Ok(permit) = sender.reserve().await else { return };
-            if let Some(changes) = self.take() {
+            if let Some(changes) = self.take_changes() {
                 permit.send(wrap(changes));
             }
         }
     }
 
-    /// Returns `None` if nothing has changed for this subscriber.
-    pub(super) fn take(&mut self) -> Option<ServiceChanges> {
+    /// Returns and clears the pending changes, or returns `None` if there are none.
+    pub(super) fn take_changes(&mut self) -> Option<ServiceChanges> {
         let state = lock(&self.state);
         let (is_complete, failures) = (state.index.is_complete(), state.index.failures.clone());
         let keys =

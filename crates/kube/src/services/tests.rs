@@ -55,7 +55,7 @@ fn take(subscription: &mut Subscription) -> Option<String> {
         let slices = view.map_or("-".to_owned(), |view| view.slices.len().to_string());
         format!("{}{slices}", key.trim_start_matches("shop/"))
     };
-    Some(Vec::from_iter(subscription.take()?.views.into_iter().map(describe)).join(" "))
+    Some(Vec::from_iter(subscription.take_changes()?.views.into_iter().map(describe)).join(" "))
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_subscriber_sees_nothing_partial_and_only_its_own_services() {
     update_services(Update::Items(vec![service("a", "ClusterIP"), service("b", "LoadBalancer")]));
     update_services(Update::End("1".into()));
     update_slices(Update::Failed(Failure::Absent));
-    let partial = all.take().unwrap();
+    let partial = all.take_changes().unwrap();
     assert!(!partial.is_complete && partial.views.is_empty());
     assert_eq!(partial.failures["endpointslices"], Some(Failure::Absent));
 

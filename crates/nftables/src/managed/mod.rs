@@ -29,7 +29,7 @@ pub const TRANSACTION_ELEMENTS: usize = 512;
 
 /// What is known about the table in the kernel.
 enum State {
-    /// This process has not written the table. It was found like this.
+    /// The structure that the table had at startup. This process has not written it yet.
     Adopted(Structure),
     /// A write has failed.
     Unknown,
@@ -58,7 +58,7 @@ impl ManagedTable {
         Self::with_socket(NetlinkSocket::open_nft_writer()?, id, sets)
     }
 
-    /// Like [`Self::adopt`], with [`NetlinkSocket::open_unreported`].
+    /// Like [`Self::adopt`], but its writes do not invalidate the fast path's flows.
     pub fn adopt_unreported(id: TableId, sets: Vec<SetSpec>) -> Result<Self, NetlinkError> {
         Self::with_socket(NetlinkSocket::open_unreported()?, id, sets)
     }
@@ -98,7 +98,7 @@ impl ManagedTable {
         &self.names
     }
 
-    /// Gives access to what the kernel has.
+    /// Returns a handle for reading the table from the kernel.
     pub fn reader(&mut self) -> &mut Table {
         &mut self.table
     }
