@@ -7,7 +7,7 @@
 #   make smoke                    send real packets through every feature, on the lab's build
 #   make test-quick ARGS=policy::   run system tests on an unoptimized, incremental build
 #   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run;
-#                                 JOBS=2: two clusters at a time, with nextest
+#                                 JOBS=3: three tests at a time, with nextest
 #   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
 #                                 DIR; PROXY=iptables: kube-proxy's mode; FAMILY=4 or 6: single stack
 #   make e2e-upgrade [FROM=v0.1.0]   upgrade, roll back and remove weft on Kubernetes, with all features
