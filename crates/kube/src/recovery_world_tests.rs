@@ -290,6 +290,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
 
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimization")]
     fn at_most_one_history_has_a_quorum(events in prop::collection::vec(event(), 0..40)) {
         let mut world = World::new();
         events.iter().for_each(|event| world.play(event));

@@ -17,6 +17,7 @@ fn runs_are_deterministic() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 fn regression_schedules_pass() {
     for schedule in regressions() {
         assert_eq!(run(&schedule, false).violation, None, "{schedule}");

@@ -1,6 +1,6 @@
 //! Runs every fuzz target on its checked-in corpus, and then on mutations of it.
 //!
-//! `FUZZ_SECONDS` is the time budget for all targets together (default 20). `FUZZ_TARGET` selects
+//! `FUZZ_SECONDS` is the time budget for all targets together. `FUZZ_TARGET` selects
 //! one target, and `FUZZ_SEED` repeats a run. A failing input is written to `target/fuzz/failures`.
 //! Copy it to `tests/fuzz/corpus/TARGET` to make it a permanent regression test.
 #![allow(
@@ -21,6 +21,8 @@ use weft_fuzz::{TARGETS, Target, corpus, mutate};
 /// Limit for the peak RSS of this process. The inputs are small, so parsing them must not allocate
 /// much.
 const MAX_PEAK_RSS_KIB: u64 = 512 << 10;
+/// The default of `FUZZ_SECONDS`. A plain `cargo test` gets less than `make test`.
+const DEFAULT_SECONDS: u64 = if cfg!(debug_assertions) { 3 } else { 20 };
 
 fn env_var<T: std::str::FromStr>(name: &str) -> Option<T> {
     std::env::var(name)
@@ -58,7 +60,7 @@ fn peak_kib() -> u64 {
 /// `tests/release-check` selects this test by name.
 #[test]
 fn what_is_kept_and_mutations_of_it() {
-    let seconds: u64 = env_var("FUZZ_SECONDS").unwrap_or(20);
+    let seconds: u64 = env_var("FUZZ_SECONDS").unwrap_or(DEFAULT_SECONDS);
     let seed: u64 = env_var("FUZZ_SEED").unwrap_or_else(|| rand::rng().random());
     let only: Option<String> = env_var("FUZZ_TARGET");
     println!("FUZZ_SEED={seed}");

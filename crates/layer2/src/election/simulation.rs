@@ -162,6 +162,7 @@ impl Lan {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 fn every_partition_converges_on_one_owner_after_any_faults() {
     for seed in 0..300 {
         let mut lan = Lan::new(2 + seed as usize % 5, seed);

@@ -196,6 +196,7 @@ impl World {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 fn any_one_or_two_tunnels_of_five_nodes_may_fail() {
     let pairs: Vec<_> = (0..5).flat_map(|a| (0..a).map(move |b| (a, b))).collect();
     let choices = pairs
@@ -224,6 +225,7 @@ fn any_one_or_two_tunnels_of_five_nodes_may_fail() {
 
 /// Loss is random, and so is the time to detect it.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 fn a_tunnel_with_30_percent_loss_is_bypassed_within_three_seconds() {
     let run = |seed: u32| {
         let mut world = World::new(5, seed.into());
@@ -243,6 +245,7 @@ fn a_tunnel_with_30_percent_loss_is_bypassed_within_three_seconds() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 fn two_hundred_nodes_survive_the_loss_of_20_percent_of_their_tunnels() {
     let mut world = World::new(200, 1);
     let before = world.rate(secs(2));
@@ -296,6 +299,7 @@ fn without_traffic_nothing_is_sent() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 fn a_lossy_tunnel_causes_only_one_path_change() {
     for seed in 0..5 {
         let mut world = World::new(4, seed);

@@ -133,6 +133,7 @@ async fn uncommitted_entries_are_bounded_without_a_quorum() {
 
 /// Models an agent on an SD card whose link stays down unattended.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 async fn partitioned_voter_does_not_depose_the_leader() {
     let world = World::default();
     let nodes = bootstrapped(&world).await;
@@ -221,6 +222,7 @@ async fn leader_is_elected_despite_a_wrong_mesh_view() {
 
 /// Its higher term would depose the leader that later gives it a seat again.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 async fn voter_replaced_while_down_starts_no_elections() {
     let world = World::default();
     let mut nodes = grown_to(&world, 4).await;

@@ -45,6 +45,7 @@ async fn write(node: &Node, batches: usize) {
 
 /// Models a virtual machine that is restored from a snapshot while its leader keeps running.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 async fn voter_with_a_rolled_back_disk_catches_up() {
     let world = World::default();
     let mut nodes = bootstrapped(&world).await;
@@ -103,6 +104,7 @@ async fn matched_index_never_exceeds_the_log_of_a_distant_voter() {
 }
 
 #[tokio::test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 async fn a_voter_far_behind_gets_a_snapshot() {
     let world = World::default();
     let mut nodes = bootstrapped(&world).await;

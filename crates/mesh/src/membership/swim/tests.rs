@@ -247,6 +247,7 @@ fn false_deaths(nodes: u8, loss: u32) -> usize {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 fn random_packet_loss_causes_no_false_deaths() {
     for nodes in [3, 8] {
         let deaths = [5, 10, 30].map(|loss| false_deaths(nodes, loss));

@@ -155,6 +155,7 @@ async fn until(limit: Duration, what: impl Fn() -> bool) {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 async fn keys_reach_hundreds_of_nodes_quickly() {
     let (cluster, identities) = Cluster::new(300, 3);
     // Every node verifies every signature, so the test would be slow if all nodes announced keys.
@@ -274,6 +275,7 @@ fn a_full_gossip_message_fits_in_64_kib() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimization")]
 async fn disk_writes_of_a_large_key_store_are_rate_limited() {
     const HOUR: u64 = 3600;
     let (cluster, identities) = Cluster::new(1, 0);
