@@ -53,7 +53,7 @@ pub(crate) fn dataplane_config(
         fast_path: config.fast_path,
         first_packet: config.first_packet,
         observes_dns: config.flow_history && config.expect_npc && boot.kubernetes.is_some(),
-        handover_queue: None,
+        fast_path_scope: weft_dataplane::FastPathScope::default(),
         lightweight: true,
         masquerade: config.masquerade,
         no_masquerade_cidrs: config.no_masquerade_cidrs.clone(),

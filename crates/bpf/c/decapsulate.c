@@ -29,6 +29,7 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     frame = skb_data(skb);
     if (!is_linear(skb, frame, L4_OFFSET))
         return TC_ACT_SHOT;
-    count_and_rewrite(skb, frame, entry, &flow);
+    if (!count_and_rewrite(skb, frame, entry, &flow))
+        return TC_ACT_SHOT;
     return deliver_to_pod(skb, &flow);
 }

@@ -3,7 +3,7 @@
 
 #include <linux/if_packet.h>
 
-#include "packet.h"
+#include "nat.h"
 
 static __always_inline __u64 hash_key(const struct tuple *key)
 {
@@ -67,12 +67,14 @@ static __always_inline bool read_flow(const struct flow_entry *entry, __u64 key_
     return *now - flow->learned_at <= CONFIG(flow_ttl_ns);
 }
 
-// Adds the packet to the entry's byte count, and rewrites it as the slow path would.
-static __always_inline void count_and_rewrite(struct __sk_buff *skb, const struct frame *frame,
+// Adds the packet to the entry's byte count, and rewrites it as the slow path would. Returns false
+// if the kernel is out of memory.
+static __always_inline bool count_and_rewrite(struct __sk_buff *skb, const struct frame *frame,
                                               struct flow_entry *entry, const struct flow *flow)
 {
     __sync_fetch_and_add(&entry->bytes, (__u64)skb->len - ETH_HLEN);
     rewrite_headers(skb, frame, &flow->macs);
+    return translate_flow(skb, flow);
 }
 
 static __always_inline int deliver_to_pod(struct __sk_buff *skb, const struct flow *flow)

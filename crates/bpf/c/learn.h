@@ -3,15 +3,22 @@
 
 #include "flow.h"
 
-// Returns whether the arrival record describes this packet. It does not after a queue, or if a rule
-// has changed more than forward() would.
-static __always_inline bool matches_arrival(const struct frame *frame, const struct tuple *key)
+// Finds the key with which a packet has entered the slow path. `flow->egress` has its tuple after
+// NAT, with the ingress device. Returns false if the arrival record does not describe the packet.
+// That happens after a queue, or if a rule has changed more than forward() would.
+static __always_inline bool find_arrival(const struct frame *frame, struct flow *flow)
 {
     const struct cpu_records *records = lookup_records();
 
-    return records && records->last_arrival.ip_start == ip_start(frame) &&
-           records->last_arrival.after_ports == after_ports(frame) &&
-           equal64(&records->last_arrival.key, key, sizeof(*key));
+    if (!records || records->last_arrival.ip_start != ip_start(frame) ||
+        records->last_arrival.after_ports != after_ports(frame))
+        return false;
+    copy64(&flow->key, &records->last_arrival.key, sizeof(flow->key));
+    keep_on_stack(flow);
+    // The sequence number identifies a TCP segment even after NAT. A datagram has no such field.
+    if (l4_protocol(frame) == IPPROTO_TCP)
+        return flow->key.ifindex == flow->egress.ifindex;
+    return equal64(&flow->key, &flow->egress, sizeof(flow->key));
 }
 
 // Returns the next hop of a packet that enters the tunnel, and stores its remote endpoint.
@@ -82,21 +89,19 @@ static __always_inline void learn_flow(struct __sk_buff *skb, bool is_tunnel)
     if (is_selected)
         skb->priority = 0;
     const struct frame *frame = skb_data(skb);
-    if (!parse_frame(skb, frame, skb->ingress_ifindex, &flow.key, &tcp_flags))
+    if (!parse_frame(skb, frame, skb->ingress_ifindex, &flow.egress, &tcp_flags))
         return;
     // Send the reply to a SYN, FIN or RST through the slow path. Conntrack must see it: without the
     // ACK of a FIN, a half-closed connection stays in FIN_WAIT and expires early.
     if (tcp_flags) {
-        struct flow_entry *reverse = find_reverse_entry(&flow.key, skb->ifindex);
+        struct flow_entry *reverse = find_reverse_entry(&flow.egress, skb->ifindex);
         if (reverse)
             reverse->flow.learned_at = 0;
         return;
     }
     // The fast path would lose a mark that another program has set.
-    if (!is_selected || skb->mark || !matches_arrival(frame, &flow.key))
+    if (!is_selected || skb->mark || !find_arrival(frame, &flow))
         return;
-
-    flow.egress = flow.key;
     if (complete_flow(skb, frame, is_tunnel, &flow))
         store_flow(&flow, large_datagram_len(skb, &flow.key));
 }

@@ -57,7 +57,7 @@ enum next_hop {
 struct flow {
     // The packets at ingress. The ifindex includes UDP_BIT.
     struct tuple key;
-    // The packets at egress. Only the ifindex differs.
+    // The packets at egress, after NAT. The ifindex does not include UDP_BIT.
     struct tuple egress;
     struct macs macs;
     enum next_hop next_hop;

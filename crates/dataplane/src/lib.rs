@@ -58,6 +58,7 @@ pub use error::{DataplaneError, netlink_error};
 pub use fastpath::{FlowBytes, FlowHistory, FlowKey, Flows};
 pub use firewall::egress::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
 pub use firewall::egress_guard::EgressGuard;
+pub use firewall::fast_path::FastPathScope;
 pub use firewall::first_packet::FIRST_REQUEST_PRIORITY;
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use foreign::weft_tables::{WeftTable, list_weft_tables};
@@ -110,8 +111,9 @@ pub struct DataplaneConfig {
     pub first_packet: bool,
     /// Whether the flow history reads all pods' DNS responses, which keeps them on the slow path.
     pub observes_dns: bool,
-    /// How the rules for `first_packet` queue packets. The data plane detects this itself.
-    pub handover_queue: Option<weft_nftables::expr::queue::QueueExpression>,
+    /// The part of `fast_path` and `first_packet` that this node supports. The data plane detects this
+    /// itself.
+    pub fast_path_scope: FastPathScope,
     /// Uses lightweight tunnels (`CONFIG_LWTUNNEL`) if the kernel supports them.
     pub lightweight: bool,
     /// Masquerades traffic that leaves the pod CIDR.
@@ -147,7 +149,7 @@ impl DataplaneConfig {
             fast_path: false,
             first_packet: false,
             observes_dns: false,
-            handover_queue: None,
+            fast_path_scope: FastPathScope::default(),
             lightweight: true,
             masquerade: true,
             no_masquerade_cidrs: Vec::new(),

@@ -14,7 +14,9 @@ use crate::uapi::*;
 /// The capacity of a queue.
 const MAX_QUEUED_PACKETS: u32 = 16_384;
 /// The socket buffer space that the notification about one packet may take.
-const NOTIFICATION_BYTES: usize = 1024;
+const NOTIFICATION_BYTES: usize = 1536;
+/// How much of a packet the reader of [`PacketQueue::bind`] gets.
+const HEADER_BYTES: u16 = 256;
 /// Maximum number of notifications that one call reads.
 const MAX_READS: usize = 256;
 
@@ -22,27 +24,29 @@ const MAX_READS: usize = 256;
 pub struct PacketQueue {
     socket: Socket,
     number: u16,
+    copy_range: u16,
 }
 
 impl PacketQueue {
-    /// Binds the queue with this number in the calling thread's network namespace. The reader does not
-    /// get the packets' contents. The kernel drops packets while the queue is full.
+    /// Binds the queue with this number in the calling thread's network namespace. The reader gets
+    /// only the start of each packet. The kernel drops packets while the queue is full.
     pub fn bind(number: u16) -> Result<Self, NetlinkError> {
         // Without this flag, the kernel would segment GSO packets.
-        Self::bind_with(number, NFQNL_COPY_META, NFQA_CFG_F_GSO)
+        Self::bind_with(number, HEADER_BYTES, NFQA_CFG_F_GSO)
     }
 
     /// Binds a queue whose reader gets whole packets. The kernel accepts packets while it is full.
     pub fn bind_for_inspection(number: u16) -> Result<Self, NetlinkError> {
-        Self::bind_with(number, NFQNL_COPY_PACKET, NFQA_CFG_F_FAIL_OPEN)
+        Self::bind_with(number, u16::MAX, NFQA_CFG_F_FAIL_OPEN)
     }
 
-    fn bind_with(number: u16, copy_mode: u8, flags: u32) -> Result<Self, NetlinkError> {
+    fn bind_with(number: u16, copy_range: u16, flags: u32) -> Result<Self, NetlinkError> {
         let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
         let configure = |w: &mut Writer| {
             nfgen_header(w, AF_UNSPEC, number);
             w.attr(NFQA_CFG_CMD, &[NFQNL_CFG_CMD_BIND, 0, 0, 0]);
-            w.attr(NFQA_CFG_PARAMS, &[0, 0, 0, 0, copy_mode]);
+            let [high, low] = copy_range.to_be_bytes();
+            w.attr(NFQA_CFG_PARAMS, &[0, 0, high, low, NFQNL_COPY_PACKET]);
             w.attr_be32(NFQA_CFG_QUEUE_MAXLEN, MAX_QUEUED_PACKETS);
             w.attr_be32(NFQA_CFG_MASK, flags);
             w.attr_be32(NFQA_CFG_FLAGS, flags);
@@ -51,7 +55,7 @@ impl PacketQueue {
         let socket = socket.into_socket();
         socket.set_no_enobufs(true)?;
         raise_receive_buffer(&socket, MAX_QUEUED_PACKETS as usize * NOTIFICATION_BYTES);
-        Ok(Self { socket, number })
+        Ok(Self { socket, number, copy_range })
     }
 
     /// Returns the descriptor to poll.
@@ -59,17 +63,10 @@ impl PacketQueue {
         self.socket.as_fd()
     }
 
-    /// Reads pending notifications, and returns the ID of the last packet among them.
-    pub fn read_last_id(&self) -> Option<u32> {
-        self.read(NOTIFICATION_BYTES, |_| {})
-    }
-
-    /// Like [`Self::read_last_id`], and calls `each` with every IP packet.
-    pub fn read_packets(&self, each: impl FnMut(&[u8])) -> Option<u32> {
-        self.read(NOTIFICATION_BYTES + usize::from(u16::MAX), each)
-    }
-
-    fn read(&self, capacity: usize, mut each: impl FnMut(&[u8])) -> Option<u32> {
+    /// Reads pending notifications, and calls `each` with every IP packet. Returns the ID of the last
+    /// one.
+    pub fn read_packets(&self, mut each: impl FnMut(&[u8])) -> Option<u32> {
+        let capacity = NOTIFICATION_BYTES + usize::from(self.copy_range);
         let (mut buffer, mut last) = (Vec::with_capacity(capacity), None);
         for _ in 0..MAX_READS {
             buffer.clear();

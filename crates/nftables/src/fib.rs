@@ -9,6 +9,7 @@ use nix::libc::{ENOENT, EOPNOTSUPP};
 use crate::batch::Batch;
 use crate::chain::{ChainSpec, Fingerprint};
 use crate::expr::Rule;
+use crate::expr::queue::QueueExpression;
 use crate::layout::tables;
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::*;
@@ -49,6 +50,14 @@ pub fn supports_rule(socket: &mut NetlinkSocket, family: u8, rule: Rule) -> bool
     batch.add(NFT_MSG_DELTABLE, 0, |_| {});
     // `ENOENT` means an unknown expression, `EOPNOTSUPP` an unknown family.
     batch.commit().map_or_else(|error| ![ENOENT, EOPNOTSUPP].contains(&error.errno), |()| true)
+}
+
+/// Returns the way to queue packets that the kernel supports, if any.
+pub fn detect_queue_expression(socket: &mut NetlinkSocket) -> Option<QueueExpression> {
+    let probe = |expression| Rule::default().queue_or_accept(expression, 0);
+    [QueueExpression::Native, QueueExpression::Xtables]
+        .into_iter()
+        .find(|expression| supports_rule(socket, NFPROTO_INET, probe(*expression)))
 }
 
 #[cfg(test)]

@@ -64,45 +64,20 @@ static __always_inline enum action record_packet(struct control *control, struct
     return is_recorded ? ACTION_FORWARD : ACTION_HAND_OVER;
 }
 
-// Returns what replacing an address adds to a checksum (RFC 1624).
-static __always_inline __u32 checksum_difference(const __be32 *from, const __be32 *to)
-{
-    __u64 sum = 0;
-
-#pragma unroll
-    for (int i = 0; i < ADDR_WORDS; i++)
-        sum += (__u64)~from[i] + to[i];
-    sum = (sum & 0xffffffff) + (sum >> 32);
-    return sum + (sum >> 32);
-}
-
 // Applies DNAT to a request, or reverses it for a reply. Returns false if the kernel is out of
 // memory.
 static __always_inline bool apply_nat(struct __sk_buff *skb, const struct plan *plan)
 {
-    bool is_reply = plan->direction == REPLY, is_udp = plan->source.protocol == IPPROTO_UDP;
+    bool is_reply = plan->direction == REPLY;
     const struct socket_address *from = is_reply ? &plan->source : &plan->destination;
-    const struct socket_address *to = &plan->translated;
+    const struct translation nat = {
+        .is_source = is_reply,
+        .is_udp = plan->source.protocol == IPPROTO_UDP,
+        .from_port = from->port,
+        .to_port = plan->translated.port,
+        .from_addr = from->addr,
+        .to_addr = plan->translated.addr,
+    };
 
-    if (is_same_address(from, to))
-        return true;
-    __u32 addr = is_reply ? offsetof(struct frame, ip.saddr) : offsetof(struct frame, ip.daddr);
-    __u32 port = is_reply ? offsetof(struct frame, udp.source) : offsetof(struct frame, udp.dest);
-    __u32 check = is_udp ? offsetof(struct frame, udp.check) : offsetof(struct frame, tcp.check);
-    __u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
-    __u32 difference = checksum_difference(from->addr, to->addr);
-
-    // The first call makes the headers writable, so the others cannot fail.
-    if (bpf_l4_csum_replace(skb, check, 0, difference, flags | BPF_F_PSEUDO_HDR))
-        return false;
-#if !IPV6
-    bpf_l3_csum_replace(skb, offsetof(struct frame, ip.check), 0, difference, 0);
-#endif
-    // See rewrite_headers() for why only IPv6 needs the flag.
-    bpf_skb_store_bytes(skb, addr, to->addr, sizeof(to->addr), IPV6 ? BPF_F_RECOMPUTE_CSUM : 0);
-    if (from->port != to->port) {
-        bpf_l4_csum_replace(skb, check, from->port, to->port, flags | sizeof(to->port));
-        bpf_skb_store_bytes(skb, port, &to->port, sizeof(to->port), 0);
-    }
-    return true;
+    return translate(skb, nat);
 }

@@ -55,10 +55,13 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     frame = skb_data(skb);
     if (!is_linear(skb, frame, L4_OFFSET))
         return TC_ACT_SHOT;
-    rewrite_headers(skb, frame, &plan.flow.macs);
-    if (busy)
-        __sync_fetch_and_add(&busy->bytes, (__u64)skb->len - ETH_HLEN);
-    else if (!apply_nat(skb, &plan))
-        return TC_ACT_SHOT;
+    if (busy) {
+        if (!count_and_rewrite(skb, frame, busy, &plan.flow))
+            return TC_ACT_SHOT;
+    } else {
+        rewrite_headers(skb, frame, &plan.flow.macs);
+        if (!apply_nat(skb, &plan))
+            return TC_ACT_SHOT;
+    }
     return deliver_to_pod(skb, &plan.flow);
 }

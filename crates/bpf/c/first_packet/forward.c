@@ -71,7 +71,8 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
     plan.key_hash = hash_key(&plan.flow.key);
     plan.entry = find_valid_flow(&plan.flow, plan.key_hash, tcp_flags, &plan.now);
     if (plan.entry && may_forward_busy(skb, frame, plan.entry, &plan.flow)) {
-        count_and_rewrite(skb, frame, plan.entry, &plan.flow);
+        if (!count_and_rewrite(skb, frame, plan.entry, &plan.flow))
+            return TC_ACT_SHOT;
     } else {
         init_plan(skb, frame, 0, &plan);
         enum action action = make_plan(control, skb->ifindex, &plan);

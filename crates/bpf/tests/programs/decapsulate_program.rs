@@ -312,3 +312,15 @@ fn the_outer_addresses_must_mirror_those_of_the_replies() {
         }
     });
 }
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn the_reply_of_a_service_endpoint_gets_the_address_of_the_service() {
+    for_each_tcp_flow(|node, packet| {
+        let translated = packet.translated(0);
+        node.insert(&Entry { key: packet.key(TUNNEL_IFINDEX), ..inbound(&translated) });
+        node.insert(&outbound(&translated, NOW));
+        let outcome = node.run(Program::Decapsulate, &received(packet).bytes(), &Skb::default());
+        assert_eq!(outcome, Outcome::delivered(&translated.routed(), EGRESS_IFINDEX));
+    });
+}

@@ -195,12 +195,7 @@ fn without_an_agent_only_known_connections_are_forwarded() {
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_service_is_translated_once_its_chosen_endpoint_has_a_path() {
     for_each_request(&[TCP, UDP], |node, _, to_endpoint| {
-        // Adding 3 to the address and 7 to the port lowers the checksum by 10.
-        let request = to_endpoint.with(|it| {
-            it.addresses[1][3] += 3;
-            it.ports[1] += 7;
-            it.l4_checksum -= 10;
-        });
+        let request = to_endpoint.translated(1);
         let remote = u128::from(TARGET | 2).to_le_bytes();
         node.insert(&Entry {
             next_hop: NEXT_HOP_SERVICE,

@@ -120,8 +120,23 @@ fn a_marked_packet_is_not_learned() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_packet_with_nat_is_not_learned() {
-    for_each_flow(|node, packet| {
+fn the_nat_of_a_tcp_flow_is_learned_and_applied() {
+    for_each_tcp_flow(|node, packet| {
+        for ends in [&[0][..], &[1], &[0, 1]] {
+            let translated = ends.iter().fold(packet.clone(), |it, end| it.translated(*end));
+            assert_eq!(forward(node, packet), Outcome::passed(&packet.bytes()));
+            let skb = Skb { ingress_ifindex: DEVICE, ..selected() };
+            node.run(Program::LearnPod, &translated.routed().bytes(), &skb);
+            assert_eq!(forward(node, packet), Outcome::delivered(&translated.routed(), DEVICE));
+            forward(node, &packet.with(|it| it.tcp_flags = RST));
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_datagram_with_nat_is_not_learned() {
+    for_each_flow_with(CONFIG, &[UDP], |node, packet| {
         for end in 0..2 {
             let port_changed = packet.with(|it| it.ports[end] += 1);
             assert_not_learned(node, packet, &port_changed.bytes(), &selected());

@@ -95,6 +95,16 @@ impl Packet {
         })
     }
 
+    /// Returns the packet after NAT of its source (`end` 0) or its destination (`end` 1).
+    pub(crate) fn translated(&self, end: usize) -> Self {
+        // Adding 3 to the address and 7 to the port lowers the checksum by 10.
+        self.with(|it| {
+            it.addresses[end][3] += 3;
+            it.ports[end] += 7;
+            it.l4_checksum -= 10;
+        })
+    }
+
     /// Returns the packet as a router would send it to the learned next hop.
     pub(crate) fn routed(&self) -> Self {
         Self { macs: LEARNED_MACS, ttl: self.ttl - 1, ..self.clone() }

@@ -3,7 +3,8 @@
 //! Conntrack considers their data unacknowledged, and would expire an idle connection after five
 //! minutes instead of days. Network policy would then treat the server's next packet as a new
 //! connection. Conntrack cannot validate their RST either, and newer kernels keep such an entry for
-//! minutes or days instead of ten seconds.
+//! minutes or days instead of ten seconds. Once an entry has been corrected, conntrack accepts any RST,
+//! so the entry must be reopened if the RST turns out to be spurious.
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -11,23 +12,23 @@ use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::conntrack::uapi::{
-    IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED, IP_CT_TCP_FLAG_MAXACK_SET, IPS_NAT_MASK, IPS_SEEN_REPLY,
-    TCP_CONNTRACK_CLOSE_WAIT, TCP_CONNTRACK_ESTABLISHED,
+    IP_CT_TCP_FLAG_CLOSE_INIT, IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED, IP_CT_TCP_FLAG_MAXACK_SET,
+    IPS_SEEN_REPLY, TCP_CONNTRACK_CLOSE, TCP_CONNTRACK_CLOSE_WAIT, TCP_CONNTRACK_ESTABLISHED,
 };
-use weft_netlink::conntrack::{self, Entry, EntryKey, Filter, Update};
+use weft_netlink::conntrack::{self, Entry, EntryKey, Filter, TcpInfo, Update};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::IPPROTO_UDP;
 
 use super::flows::Flows;
 use super::handover::read_conntrack_sysctl;
 use crate::firewall::fast_path::LABELS_RESET;
-use weft_nftables::layout::signals::{LABEL_BYPASSED, LABEL_REVIVED};
+use weft_nftables::layout::signals::{LABEL_BYPASSED, LABEL_ENDED, LABEL_REVIVED};
 
 /// TCP tracking flags to clear in a conntrack entry whose packets bypassed conntrack. With
 /// `MAXACK_SET`, conntrack would validate a RST against an outdated ACK number. The flags mostly
 /// stay cleared, because later packets are beyond the window that conntrack knows.
 const STALE_FLAGS: u8 = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
-const ALL_LABELS: u128 = LABEL_BYPASSED | LABELS_RESET | LABEL_REVIVED;
+const ALL_LABELS: u128 = LABEL_BYPASSED | LABELS_RESET | LABEL_REVIVED | LABEL_ENDED;
 /// The connection marks that earlier versions set on fast path connections, and the conntrack
 /// labels that replace them.
 const LEGACY_MARKS: [(u32, u128); 2] = [(6784, LABEL_BYPASSED), (6785, LABELS_RESET)];
@@ -113,9 +114,8 @@ impl TimeoutCorrector {
         if self.last_run.is_some_and(|last| now - last < timeouts.correction_interval()) {
             return;
         }
-        let skip_nat = self.inherited_corrected;
         let work = move || {
-            correct_entries(timeouts, skip_nat).unwrap_or_else(|error| {
+            correct_entries(timeouts).unwrap_or_else(|error| {
                 tracing::warn!(%error, "fast path: failed to correct conntrack timeouts; idle connections may be \
                      reset after a few minutes");
                 true
@@ -134,12 +134,24 @@ fn correction_for(entry: &Entry, timeouts: Timeouts) -> Option<Update> {
     if labels & ALL_LABELS == 0 {
         return None;
     }
+    let must_reopen = is_closed_by_spurious_reset(entry);
+    let state = if must_reopen { ConnectionState::Established } else { connection_state(entry)? };
     Some(Update {
-        timeout: timeouts.corrected(connection_state(entry)?, labels),
+        timeout: timeouts.corrected(state, labels),
+        tcp_state: must_reopen.then_some(TCP_CONNTRACK_ESTABLISHED),
         mark: legacy.map(|_| 0),
         clear_labels: if legacy.is_some() { 0 } else { ALL_LABELS },
         clear_tcp_flags: STALE_FLAGS,
     })
+}
+
+/// Returns whether conntrack has accepted a RST although its sender goes on with the connection.
+fn is_closed_by_spurious_reset(entry: &Entry) -> bool {
+    let is_reset = |tcp: TcpInfo| {
+        let has_fin = tcp.flags.iter().any(|flags| flags & IP_CT_TCP_FLAG_CLOSE_INIT != 0);
+        tcp.state == TCP_CONNTRACK_CLOSE && !has_fin
+    };
+    entry.tcp.is_some_and(is_reset) && entry.labels & (LABEL_REVIVED | LABEL_ENDED) == LABEL_REVIVED
 }
 
 fn connection_state(entry: &Entry) -> Option<ConnectionState> {
@@ -154,12 +166,12 @@ fn connection_state(entry: &Entry) -> Option<ConnectionState> {
 }
 
 /// Corrects the timeouts of all conntrack entries with a fast path label. Returns whether some had
-/// the connection marks of earlier versions; only those can have NAT.
-fn correct_entries(timeouts: Timeouts, skip_nat: bool) -> Result<bool, NetlinkError> {
+/// the connection marks of earlier versions.
+fn correct_entries(timeouts: Timeouts) -> Result<bool, NetlinkError> {
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
-    let without_nat = Filter::Status { mask: IPS_SEEN_REPLY | IPS_NAT_MASK, value: IPS_SEEN_REPLY };
+    let answered = Filter::Status { mask: IPS_SEEN_REPLY, value: IPS_SEEN_REPLY };
     let mut due = BTreeMap::<Update, Vec<EntryKey>>::new();
-    conntrack::dump(&mut netfilter, if skip_nat { without_nat } else { Filter::All }, |entry| {
+    conntrack::dump(&mut netfilter, answered, |entry| {
         if let Some(correction) = correction_for(entry, timeouts) {
             due.entry(correction).or_default().push(entry.key());
         }
@@ -172,7 +184,6 @@ fn correct_entries(timeouts: Timeouts, skip_nat: bool) -> Result<bool, NetlinkEr
 
 #[cfg(test)]
 mod tests {
-    use weft_netlink::conntrack::TcpInfo;
     use weft_testkit::Ns;
 
     use super::ConnectionState::{Established, HalfClosed, UdpStream};
@@ -197,11 +208,27 @@ mod tests {
     }
 
     #[test]
+    fn a_closed_entry_is_reopened_only_if_the_same_connection_goes_on() {
+        let correction = |labels, flags| {
+            let tcp = Some(TcpInfo { state: TCP_CONNTRACK_CLOSE, flags, ..TcpInfo::default() });
+            let open = Entry::new(6, ([10, 32, 0, 2], 1).into(), ([10, 32, 0, 3], 80).into());
+            correction_for(&Entry { labels, tcp, ..open }, TIMEOUTS)
+                .map(|it| (it.tcp_state, it.timeout))
+        };
+        let revived = LABELS_RESET | LABEL_REVIVED;
+        assert_eq!(correction(revived, [0; 2]), Some((Some(TCP_CONNTRACK_ESTABLISHED), 86_400)));
+        assert_eq!(correction(LABELS_RESET, [0; 2]), None);
+        assert_eq!(correction(revived | LABEL_ENDED, [0; 2]), None);
+        assert_eq!(correction(revived, [0, IP_CT_TCP_FLAG_CLOSE_INIT]), None);
+    }
+
+    #[test]
     #[cfg_attr(debug_assertions, ignore = "needs root")]
     fn entries_with_legacy_marks_are_corrected_once_and_others_never() {
         let ns = Ns::new("legacy");
         let established = [(1, 6784), (2, 6785), (3, 7)].map(|(port, mark)| Entry {
             timeout: Some(300),
+            status: IPS_SEEN_REPLY,
             mark: Some(mark),
             tcp: Some(TcpInfo { state: TCP_CONNTRACK_ESTABLISHED, ..TcpInfo::default() }),
             ..Entry::new(6, ([10, 32, 0, 2], port).into(), ([10, 32, 0, 3], 80).into())
@@ -209,8 +236,8 @@ mod tests {
         let entries = ns.run(|| {
             let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER).unwrap();
             assert_eq!(conntrack::create(&mut netfilter, &established).unwrap().done, 3);
-            assert!(correct_entries(TIMEOUTS, false).unwrap());
-            assert!(!correct_entries(TIMEOUTS, false).unwrap());
+            assert!(correct_entries(TIMEOUTS).unwrap());
+            assert!(!correct_entries(TIMEOUTS).unwrap());
             std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap()
         });
         for (port, mark, timeout) in [(1, 0, 86_000..86_401), (2, 0, 0..11), (3, 7, 200..301)] {

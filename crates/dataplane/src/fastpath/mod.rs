@@ -11,6 +11,8 @@ mod first_packet;
 mod flows;
 mod handover;
 mod loading;
+mod queue_thread;
+mod reopening;
 mod slow_path;
 #[cfg(test)]
 mod tests;
@@ -36,7 +38,7 @@ pub use self::handover::{FlowHistory, FlowKey};
 use self::loading::{LoadState, Programs};
 use self::slow_path::{ObserverDetector, SlowPathDevices};
 use crate::DataplaneConfig;
-use crate::firewall::fast_path::is_supported;
+use crate::firewall::fast_path::{FastPathScope, detect_queue, is_supported};
 use crate::model::Observed;
 use crate::netlink::add_clsact_qdisc;
 use crate::tunnels::TUNNEL_TTL;
@@ -65,6 +67,8 @@ pub(crate) struct FastPath {
     observed_devices: SlowPathDevices,
     corrector: TimeoutCorrector,
     filters: FilterStatus,
+    /// How the rules pass packets to the agent's queue, or why they cannot.
+    queue: Result<QueueExpression, String>,
     first_packet: FirstPacket,
 }
 
@@ -123,11 +127,12 @@ impl FastPath {
             observed_devices: SlowPathDevices::new(),
             corrector: TimeoutCorrector::default(),
             filters: FilterStatus::default(),
+            queue: Err(String::new()),
             first_packet: FirstPacket::default(),
         }
     }
 
-    /// Recovers the previous agent's connections, and starts `FAST_PATH=first-packet` if it is set.
+    /// Recovers the previous agent's connections, and starts the threads that the fast path needs.
     /// Call this once, before [`Self::load`].
     pub(crate) fn prepare(
         &mut self,
@@ -137,15 +142,28 @@ impl FastPath {
         nft: &mut NetlinkSocket,
     ) {
         first_packet::recover(observed, route);
-        if self.enabled && config.first_packet {
-            self.first_packet = FirstPacket::start(config, &self.flows, nft);
-            self.observers.own_queue = self.first_packet.queue.map(|_| HANDOVER_QUEUE);
+        // Conntrack ignores the RSTs of the previous agent's busy connections until this is done.
+        self.corrector.tick(&self.flows, Instant::now());
+        if !self.enabled {
+            return;
+        }
+        self.queue = detect_queue(nft).map_err(str::to_owned).and_then(|expression| {
+            queue_thread::spawn(Arc::downgrade(&self.flows), config.first_packet)
+                .map(|()| expression)
+                .map_err(|error| format!("cannot start reading the netfilter queue: {error}"))
+        });
+        self.observers.own_queue = self.queue.is_ok().then_some(HANDOVER_QUEUE);
+        if config.first_packet {
+            self.first_packet = FirstPacket::start(config, &self.flows, &self.queue);
         }
     }
 
-    /// Returns how the rules for `FAST_PATH=first-packet` queue packets, if they are needed.
-    pub(crate) fn handover_queue(&self) -> Option<QueueExpression> {
-        self.first_packet.queue.filter(|_| self.needs_rules())
+    /// Returns which connections the nftables rules must select.
+    pub(crate) fn scope(&self) -> FastPathScope {
+        if !self.needs_rules() {
+            return FastPathScope::default();
+        }
+        FastPathScope { queue: self.queue.clone().ok(), first_packet: self.first_packet.is_on }
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -171,7 +189,7 @@ impl FastPath {
             tunnel_ttl: TUNNEL_TTL,
             learn_priority: LEARN_PRIORITY,
             redirect_peer: self.redirect_peer,
-            first_packet: self.first_packet.queue.is_some(),
+            first_packet: self.first_packet.is_on,
         };
         if self.enabled && self.program_config.replace(desired) != Some(desired) {
             self.flows.replace(None, Vec::new(), None);
@@ -234,7 +252,7 @@ impl FastPath {
         // one that is detected only then would miss whole connections.
         let is_observed = !self.observed_devices.is_empty() || self.observers.tunnel_captured;
         if is_observed
-            || self.handover_queue().is_some()
+            || self.first_packet.is_on && self.needs_rules()
             || self.flows.learned_within(2 * layout::FLOW_TTL)
         {
             let devices = self.observers.detect(nft, &observed.links, now);
@@ -336,7 +354,10 @@ impl FastPath {
     pub(crate) fn describe(&self) -> String {
         let FilterStatus { slow_pods, reasons, error, .. } = &self.filters;
         let reasons = reasons.iter().flat_map(|reason| [", due to ", reason]).collect::<String>();
-        let on = self.first_packet.describe();
+        let on = match &self.queue {
+            Ok(_) => self.first_packet.describe(),
+            Err(why) => format!("on for busy connections without NAT only ({why})"),
+        };
         match (&self.load_state, error) {
             (LoadState::Off(why), _) => format!("off: {why}"),
             (LoadState::Requested(_), _) => {

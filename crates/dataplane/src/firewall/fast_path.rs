@@ -1,26 +1,26 @@
-//! Selects the connections that may take the fast path: busy ones between pods, without NAT on this
-//! node, that no other program has marked.
+//! Selects the connections that may take the fast path: busy ones that no other program has marked.
 //!
 //! The rules set neither packet marks nor connection marks, because hosts route by those, copy them
 //! and overwrite them. They signal to the eBPF programs with the tc priority, and to the agent with
 //! conntrack labels.
 //!
-//! Connections with NAT stay on the slow path. Conntrack does not accept a RST after packets that it
-//! has not seen, so the next connection from the same port would inherit the old service endpoint.
+//! Connections with NAT also need the rules in [`reopening`].
 
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::{NFPROTO_INET, NFT_JUMP, NFT_RETURN};
+use weft_netlink::uapi::{
+    IPPROTO_TCP, NFPROTO_INET, NFT_RETURN, TCPHDR_FIN, TCPHDR_RST, TCPHDR_SYN,
+};
 use weft_nftables::expr::Rule;
+use weft_nftables::expr::queue::QueueExpression;
 use weft_nftables::fib;
 use weft_nftables::layout::signals::{
-    LABEL_BYPASSED, LABEL_CLIENT_RESET, LABEL_REVIVED, LABEL_SERVER_RESET, LEARN_PRIORITY,
+    LABEL_BYPASSED, LABEL_CLIENT_RESET, LABEL_ENDED, LABEL_REVIVED, LABEL_SERVER_RESET,
+    LEARN_PRIORITY,
 };
-use weft_proto::names::BRIDGE;
+use weft_proto::names::{BRIDGE, POD_GROUP};
 
+use super::reopening;
 use super::spec::AddRule;
-
-/// Name of the chain that holds the rules that select connections for the fast path.
-pub(super) const CHAIN: &str = "busy";
 
 /// Number of packets after which a connection counts as busy and may take the fast path. Short
 /// connections gain nothing and are numerous: they would crowd the flow table, and conntrack would
@@ -29,19 +29,50 @@ const BUSY_PACKET_THRESHOLD: u64 = 32;
 
 pub(crate) const LABELS_RESET: u128 = LABEL_CLIENT_RESET | LABEL_SERVER_RESET;
 
+/// The connections that the fast path accelerates on this node, besides the busy ones between pods
+/// that have no NAT.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FastPathScope {
+    /// How the rules queue packets for the agent. Without it, NAT needs the slow path.
+    pub(crate) queue: Option<QueueExpression>,
+    /// Whether new connections are accelerated.
+    pub(crate) first_packet: bool,
+}
+
 /// Adds the rules that select connections for the fast path.
-pub(super) fn add_rules(add: &mut AddRule<'_>) {
-    let busy = Rule::default().min_ct_packets(BUSY_PACKET_THRESHOLD).plain_connection();
-    add("forward", busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE).verdict(NFT_JUMP, Some(CHAIN)));
+pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
+    let busy = Rule::default().min_ct_packets(BUSY_PACKET_THRESHOLD);
+    add("forward", busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE).ordinary_connection().jump("busy"));
+    add("busy", Rule::default().without_nat().goto("eligible"));
+    if scope.queue.is_some() {
+        // kube-proxy moves a UDP flow to another endpoint by deleting its conntrack entry, which the
+        // fast path would not notice.
+        let tcp = || Rule::default().l4proto(IPPROTO_TCP).in_default_zone();
+        // Other clients may be outside the cluster.
+        add("busy", tcp().in_direction(false).iif_group(POD_GROUP).goto("translated"));
+        add("busy", tcp().in_direction(true).oif_group(POD_GROUP).goto("translated"));
+        reopening::add_rules("translated", add);
+        add("translated", Rule::default().goto("eligible"));
+    }
+    add_label_rules(add);
+    add("eligible", learn_rule());
+}
+
+/// Adds the rules that keep a connection on the slow path after a RST, and tell the agent what has
+/// followed the RST.
+fn add_label_rules(add: &mut AddRule<'_>) {
+    let syn = || Rule::default().in_direction(false).has_tcp_flag(TCPHDR_SYN);
+    add("after-reset", syn().add_label(LABEL_ENDED).verdict(NFT_RETURN, None));
+    add("after-reset", Rule::default().has_tcp_flag(TCPHDR_FIN).add_label(LABEL_ENDED));
     for (reply, reset) in [(false, LABEL_CLIENT_RESET), (true, LABEL_SERVER_RESET)] {
-        let sent = || Rule::default().in_direction(reply);
-        add(CHAIN, sent().tcp_reset().add_label(reset).verdict(NFT_RETURN, None));
-        add(CHAIN, sent().has_label(reset).add_label(LABEL_REVIVED));
+        let rst = Rule::default().has_tcp_flag(TCPHDR_RST).in_direction(reply);
+        add("eligible", rst.add_label(reset).verdict(NFT_RETURN, None));
+        let sent_again = Rule::default().in_direction(reply).has_label(reset);
+        add("after-reset", sent_again.add_label(LABEL_REVIVED));
     }
     for reset in [LABEL_CLIENT_RESET, LABEL_SERVER_RESET] {
-        add(CHAIN, Rule::default().has_label(reset).verdict(NFT_RETURN, None));
+        add("eligible", Rule::default().has_label(reset).goto("after-reset"));
     }
-    add(CHAIN, learn_rule());
 }
 
 /// Builds the rule that marks a packet so that the fast path learns its flow. It skips connections
@@ -56,4 +87,12 @@ fn learn_rule() -> Rule {
 /// kernels are built without conntrack marks or labels.
 pub(crate) fn is_supported(nft: &mut NetlinkSocket) -> bool {
     fib::supports_rule(nft, NFPROTO_INET, learn_rule())
+}
+
+/// Returns how this kernel can queue packets, or what it lacks for the rules that do so.
+pub(crate) fn detect_queue(nft: &mut NetlinkSocket) -> Result<QueueExpression, &'static str> {
+    if !fib::supports_rule(nft, NFPROTO_INET, Rule::default().in_default_zone()) {
+        return Err("this kernel does not support conntrack zones");
+    }
+    fib::detect_queue_expression(nft).ok_or("this kernel has neither nft_queue nor xt_NFQUEUE")
 }

@@ -2,11 +2,8 @@
 //! paths, and queue the packets that wait for a conntrack entry.
 
 use weft_bpf::connections::Signal;
-use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::*;
 use weft_nftables::expr::Rule;
 use weft_nftables::expr::queue::QueueExpression;
-use weft_nftables::fib;
 use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::{HANDOVER_QUEUE, LEARN_PRIORITY};
 use weft_proto::names::BRIDGE;
@@ -25,17 +22,13 @@ pub(crate) const fn tc_priority(signal: Signal) -> u32 {
 pub(super) fn add_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
     // Otherwise `agent flows` would show the agent's requests to the export program.
     add("local", Rule::default().has_priority(tc_priority(Signal::Export)).notrack());
-    add("handover", handover_rule(queue));
+    let waiting = Rule::default().has_priority(tc_priority(Signal::Handover));
+    add("handover", waiting.set_priority(0).queue(queue, HANDOVER_QUEUE));
     // Policy may keep an open flow without replies although it denies new ones.
     add("first-packets", select(Rule::default().first_request(), Signal::FirstRequest));
     add("first-packets", select(Rule::default().first_reply(), Signal::FirstReply));
     let translated = between_pods(Rule::default().ct_new().was_snat());
     add("first-packets", translated.set_priority(tc_priority(Signal::SourceNat)));
-}
-
-fn handover_rule(queue: QueueExpression) -> Rule {
-    let waiting = Rule::default().has_priority(tc_priority(Signal::Handover));
-    waiting.set_priority(0).queue(queue, HANDOVER_QUEUE)
 }
 
 /// Extends `rule` to match packets between pods whose tc priority is free for a signal.
@@ -50,16 +43,4 @@ fn select(rule: Rule, signal: Signal) -> Rule {
         .unmarked_connection()
         .in_default_zone()
         .set_priority(tc_priority(signal))
-}
-
-/// Returns how this kernel can queue packets, or what it lacks for the rules.
-pub(crate) fn detect_support(nft: &mut NetlinkSocket) -> Result<QueueExpression, &'static str> {
-    let mut supports = |rule| fib::supports_rule(nft, NFPROTO_INET, rule);
-    if !supports(Rule::default().in_default_zone()) {
-        return Err("this kernel does not support conntrack zones");
-    }
-    let mut expressions = [QueueExpression::Native, QueueExpression::Xtables].into_iter();
-    expressions
-        .find(|it| supports(handover_rule(*it)))
-        .ok_or("this kernel has neither nft_queue nor xt_NFQUEUE")
 }

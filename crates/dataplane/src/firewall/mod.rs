@@ -10,6 +10,7 @@ pub(crate) mod egress_guard;
 pub(crate) mod fast_path;
 pub(crate) mod first_packet;
 mod relay;
+mod reopening;
 pub(crate) mod ruleset;
 pub(crate) mod spec;
 pub(crate) mod traffic;

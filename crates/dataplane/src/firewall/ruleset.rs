@@ -17,7 +17,7 @@ use super::egress_guard::GuardRules;
 use super::spec::{AddRule, ElementKey, Elements, Ruleset, SETS, net};
 use crate::DataplaneConfig;
 use crate::desired::condition;
-use crate::firewall::{anti_spoofing, egress, fast_path, first_packet, relay, traffic};
+use crate::firewall::{anti_spoofing, egress, fast_path, first_packet, relay, reopening, traffic};
 use crate::intent::{Intent, PodIntent};
 use weft_netlink::codec::{ip, octets};
 use weft_netlink::uapi::*;
@@ -78,7 +78,7 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
     if params.host_ports {
         stages.extend(HOST_PORT_STAGES);
     }
-    if params.config.handover_queue.is_some() {
+    if params.config.fast_path_scope.first_packet {
         stages.extend(first_packet::STAGES);
     }
     let mut chains = params.guard.chains();
@@ -88,7 +88,9 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
         chains.push(ChainSpec::new(egress::INVALID_CHAIN, []));
     }
     let mut out = Ruleset::new(chains, |add| add_rules(params, add));
-    for spec in SETS.iter().chain(traffic::SETS).chain(params.guard.sets()) {
+    let reopening =
+        reopening::SETS.specs.iter().filter(|_| params.config.fast_path_scope.queue.is_some());
+    for spec in SETS.iter().chain(traffic::SETS.specs).chain(reopening).chain(params.guard.sets()) {
         let kind = SetType { key: spec.key_len(), data: spec.data_len };
         out.table.sets.insert(spec.name.to_owned(), kind);
     }
@@ -114,8 +116,11 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
         traffic::add_rules(params.config.vxlan_port, params.underlay, add);
     }
     add_filter_rules(params, add);
-    if let Some(queue) = params.config.handover_queue {
-        first_packet::add_rules(queue, add);
+    if let Some(queue) = params.config.fast_path_scope.queue {
+        reopening::add_queue_rules(queue, add);
+        if params.config.fast_path_scope.first_packet {
+            first_packet::add_rules(queue, add);
+        }
     }
     if host_ports {
         add_host_port_rules(params.node_addresses, params.overlay, add);
@@ -239,7 +244,7 @@ fn add_filter_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     // This must precede the `goto` that leaves the chain for SYN and SYN-ACK packets.
     egress::drop_invalid(params.ranges, params.config, add);
     if params.config.fast_path {
-        fast_path::add_rules(add);
+        fast_path::add_rules(&params.config.fast_path_scope, add);
     }
     // The protocol is checked only in `clamp`, because it matters only for tunneled packets.
     add("forward", Rule::default().syn().verdict(NFT_GOTO, Some("clamp")));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use weft_nftables::chain::ChainSpec;
@@ -67,6 +68,16 @@ impl SetSpec {
     pub(crate) fn key_len(&self) -> u32 {
         self.fields.iter().sum()
     }
+}
+
+/// Sets that only rules fill, and whose elements expire.
+pub(super) struct DynamicSets {
+    pub specs: &'static [SetSpec],
+    /// The maximum number of elements in each set.
+    pub capacity: u32,
+    pub timeout: Duration,
+    /// How often the kernel frees expired elements, if not every second.
+    pub gc_interval: Option<Duration>,
 }
 
 const TYPE_IFNAME: u32 = 41;

@@ -17,22 +17,21 @@ use weft_nftables::layout::tables::NFT_TABLE;
 use weft_nftables::types::{IPV4, IPV6};
 use weft_proto::Family;
 
-use super::spec::{AddRule, SetSpec, set};
+use super::spec::{AddRule, DynamicSets, set};
 
-/// How long a remote VTEP address stays in an nftables set of recently used tunnels.
-pub(super) const RECENT_VTEP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of VTEP addresses in each nftables set of recently used tunnels. Any host on the
-/// underlay can send from spoofed addresses.
-pub(super) const MAX_SET_SIZE: u32 = 16_384;
-
-/// The nftables sets of remote VTEPs that recently sent or received tunnel packets. Only the kernel
-/// fills them.
-pub(super) const SETS: &[SetSpec] = &[
-    set("sent4", IPV4, &[4]),
-    set("sent6", IPV6, &[16]),
-    set("received4", IPV4, &[4]),
-    set("received6", IPV6, &[16]),
-];
+/// The nftables sets of remote VTEPs that recently sent or received tunnel packets.
+pub(super) const SETS: DynamicSets = DynamicSets {
+    specs: &[
+        set("sent4", IPV4, &[4]),
+        set("sent6", IPV6, &[16]),
+        set("received4", IPV4, &[4]),
+        set("received6", IPV6, &[16]),
+    ],
+    // Any host on the underlay can send from spoofed addresses.
+    capacity: 16_384,
+    timeout: Duration::from_secs(1),
+    gc_interval: None,
+};
 
 fn set_names(family: Family) -> (&'static str, &'static str) {
     match family {

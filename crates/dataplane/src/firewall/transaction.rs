@@ -5,8 +5,8 @@ use weft_nftables::layout::tables::NFT_TABLE;
 use weft_nftables::table::TableId;
 use weft_nftables::verify::{Activity, Structure};
 
-use super::spec::{ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
-use super::{egress_guard, traffic};
+use super::spec::{DynamicSets, ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
+use super::{egress_guard, reopening, traffic};
 use weft_netlink::codec::{Writer, attr, be32, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
@@ -42,15 +42,11 @@ pub(crate) fn replace(
         let flags = if spec.data_len > 0 { NFT_SET_MAP } else { 0 };
         batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| new_set(w, spec, id, flags));
     }
-    for (spec, id) in traffic::SETS.iter().zip(ids) {
-        batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| {
-            new_set(w, spec, id, DYNAMIC_SET_FLAGS);
-            w.nest(NFTA_SET_DESC, |w| w.attr_be32(NFTA_SET_DESC_SIZE, traffic::MAX_SET_SIZE));
-            w.attr(
-                NFTA_SET_TIMEOUT,
-                &(traffic::RECENT_VTEP_TIMEOUT.as_secs() * 1000).to_be_bytes(),
-            );
-        });
+    for sets in [&traffic::SETS, &reopening::SETS] {
+        let wanted = sets.specs.iter().filter(|spec| ruleset.table.sets.contains_key(spec.name));
+        for (spec, id) in wanted.zip(&mut ids) {
+            batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| new_dynamic_set(w, spec, id, sets));
+        }
     }
     batch.add_chains(ruleset.chains.values(), Fingerprint::Comment);
     put_elements(
@@ -131,6 +127,15 @@ fn new_set(w: &mut Writer, spec: &SetSpec, id: u32, flags: u32) {
     if spec.key_type == IFNAME {
         // Tell `nft list` that the key is in host byte order.
         w.attr(NFTA_SET_USERDATA, &[&[0, 4][..], &1_u32.to_ne_bytes()].concat());
+    }
+}
+
+fn new_dynamic_set(w: &mut Writer, spec: &SetSpec, id: u32, sets: &DynamicSets) {
+    new_set(w, spec, id, DYNAMIC_SET_FLAGS);
+    w.nest(NFTA_SET_DESC, |w| w.attr_be32(NFTA_SET_DESC_SIZE, sets.capacity));
+    w.attr(NFTA_SET_TIMEOUT, &(sets.timeout.as_secs() * 1000).to_be_bytes());
+    if let Some(interval) = sets.gc_interval {
+        w.attr_be32(NFTA_SET_GC_INTERVAL, interval.as_millis().try_into().unwrap_or(u32::MAX));
     }
 }
 

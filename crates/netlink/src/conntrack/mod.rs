@@ -114,13 +114,20 @@ pub struct Update {
     pub clear_labels: u128,
     /// The `IP_CT_TCP_FLAG_*` bits to clear in both directions. Other protocols ignore them.
     pub clear_tcp_flags: u8,
+    /// The new `TCP_CONNTRACK_*` state, if it changes.
+    pub tcp_state: Option<u8>,
 }
 
 impl Update {
     fn write(&self, w: &mut Writer) {
         w.attr_be32(CTA_TIMEOUT, self.timeout);
         w.nest(CTA_PROTOINFO, |w| {
-            w.nest(CTA_PROTOINFO_TCP, |w| write_tcp_flags(w, [0; 2], self.clear_tcp_flags));
+            w.nest(CTA_PROTOINFO_TCP, |w| {
+                if let Some(state) = self.tcp_state {
+                    w.attr_u8(CTA_PROTOINFO_TCP_STATE, state);
+                }
+                write_tcp_flags(w, [0; 2], self.clear_tcp_flags);
+            });
         });
         if let Some(mark) = self.mark {
             w.attr_be32(CTA_MARK, mark);

@@ -52,7 +52,7 @@ fn an_entry_is_created_updated_and_deleted() {
         assert_eq!(found.status & wanted.status, wanted.status);
 
         let clear_tcp_flags = IP_CT_TCP_FLAG_BE_LIBERAL;
-        let change = Update { timeout: 9000, mark: Some(6), clear_tcp_flags, clear_labels: 0 };
+        let change = Update { timeout: 9000, mark: Some(6), clear_tcp_flags, ..Update::default() };
         assert_eq!(update(netfilter, [found.key()], &change).unwrap().done, 1);
         let updated = find(netfilter, Filter::All)[0];
         assert_eq!((updated.mark, updated.tcp.unwrap().flags), (Some(6), [1, 1]));

@@ -48,6 +48,16 @@ impl Rule {
         self.load_directed_ct(NFT_CT_PROTO_DST, false, reg)
     }
 
+    /// Loads the addresses and then the ports of the connection's original tuple, starting at [`REG`].
+    pub fn load_original_endpoints(self, family: Family) -> Self {
+        let words = family.address_len() as u32 / 4;
+        let source = if family.is_ipv6() { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP };
+        self.load_directed_ct(source, false, REG)
+            .load_original_daddr(family, REG + words)
+            .load_directed_ct(NFT_CT_PROTO_SRC, false, REG + 2 * words)
+            .load_original_dport(REG + 2 * words + 1)
+    }
+
     /// Matches a connection whose destination port before DNAT is `port`. The rule must also match
     /// the protocol.
     pub fn original_dport(self, port: u16) -> Self {
@@ -94,10 +104,7 @@ impl Rule {
 
     /// Matches the original direction of a connection without NAT.
     pub fn plain_original_direction(self) -> Self {
-        self.load_ct(NFT_CT_STATUS)
-            .mask(REG, &IPS_NAT_MASK.to_ne_bytes())
-            .equals(REG, &[0; 4])
-            .in_direction(false)
+        self.without_nat().in_direction(false)
     }
 
     /// Matches a connection in the default conntrack zone.
@@ -110,11 +117,16 @@ impl Rule {
         self.load_ct(NFT_CT_PKTS).network_order(8).compare(REG, NFT_CMP_GTE, &min.to_be_bytes())
     }
 
-    /// Matches a connection that has seen a reply and has no NAT, helper or offload.
-    pub fn plain_connection(self) -> Self {
-        let mask = IPS_SEEN_REPLY | SPECIAL_STATUS_BITS | IPS_NAT_MASK;
+    /// Matches a connection that has seen a reply, and has no helper or offload.
+    pub fn ordinary_connection(self) -> Self {
+        let mask = IPS_SEEN_REPLY | SPECIAL_STATUS_BITS;
         let status = self.load_ct(NFT_CT_STATUS).mask(REG, &mask.to_ne_bytes());
         status.equals(REG, &IPS_SEEN_REPLY.to_ne_bytes())
+    }
+
+    /// Matches a connection without NAT.
+    pub fn without_nat(self) -> Self {
+        self.load_ct(NFT_CT_STATUS).mask(REG, &IPS_NAT_MASK.to_ne_bytes()).equals(REG, &[0; 4])
     }
 
     /// Matches packets in conntrack's reply direction if `reply` is true, else in the original one.
@@ -158,19 +170,23 @@ impl Rule {
     /// Matches a client's SYN that conntrack attributes to an established connection. That happens
     /// if the entry of an earlier connection between the same ports has outlived its RST.
     pub fn tcp_reopening(self) -> Self {
-        const SYN_RST_ACK: u8 = TCPHDR_SYN | TCPHDR_RST | TCPHDR_ACK;
         const CT_STATE_ESTABLISHED: u32 = 1 << 1;
-        // Four bytes around the flags, which the kernel compares without a function call.
-        let flags = self.load_transport(12, 4).mask(REG, &[0, SYN_RST_ACK, 0, 0]);
-        let syn =
-            flags.equals(REG, &[0, TCPHDR_SYN, 0, 0]).l4proto(IPPROTO_TCP).in_direction(false);
+        let syn = self.initial_syn().l4proto(IPPROTO_TCP).in_direction(false);
         syn.load_ct(NFT_CT_STATE)
             .mask(REG, &CT_STATE_ESTABLISHED.to_ne_bytes())
             .differs(REG, &[0; 4])
     }
 
-    /// Matches a TCP packet with RST.
-    pub fn tcp_reset(self) -> Self {
-        self.l4proto(IPPROTO_TCP).load_transport(13, 1).mask(REG, &[TCPHDR_RST]).differs(REG, &[0])
+    /// Matches the TCP flags of a client's SYN. Does not check that the protocol is TCP.
+    pub fn initial_syn(self) -> Self {
+        const SYN_RST_ACK: u8 = TCPHDR_SYN | TCPHDR_RST | TCPHDR_ACK;
+        // Four bytes around the flags, which the kernel compares without a function call.
+        let flags = self.load_transport(12, 4).mask(REG, &[0, SYN_RST_ACK, 0, 0]);
+        flags.equals(REG, &[0, TCPHDR_SYN, 0, 0])
+    }
+
+    /// Matches a TCP packet that has any of these `TCPHDR_*` flags.
+    pub fn has_tcp_flag(self, flags: u8) -> Self {
+        self.l4proto(IPPROTO_TCP).load_transport(13, 1).mask(REG, &[flags]).differs(REG, &[0])
     }
 }

@@ -29,6 +29,16 @@ impl Rule {
             .load_dport(protocol + 2)
     }
 
+    /// Loads the packet's addresses and then its ports, starting at [`REG`]. The rule must also match
+    /// the family and the protocol.
+    pub fn load_endpoints(self, family: Family) -> Self {
+        let words = family.address_len() as u32 / 4;
+        self.load_address(true, family, REG)
+            .load_address(false, family, REG + words)
+            .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, REG + 2 * words)
+            .load_dport(REG + 2 * words + 1)
+    }
+
     /// Restarts the timeout of the set element whose key begins at `reg`.
     pub fn refresh_in_set(self, set: &str, reg: u32) -> Self {
         self.expr("dynset", |w| {

@@ -30,8 +30,12 @@ signals! {
     /// Conntrack label: the sender of a TCP RST has sent something else since. Either the RST was
     /// spurious, or a new connection reuses the entry.
     LABEL_REVIVED: u128 = 1 << 123;
+    /// Conntrack label: a SYN or a FIN has followed a RST, so that connection is over even if the RST
+    /// was spurious.
+    LABEL_ENDED: u128 = 1 << 124;
 
-    /// The netfilter queue in which packets wait until their connection has a conntrack entry.
+    /// The netfilter queue in which packets wait until the agent has created or deleted their
+    /// conntrack entry.
     HANDOVER_QUEUE: u16 = 6784;
     /// The netfilter queue in which DNS responses wait until their addresses are allowed.
     DNS_QUEUE: u16 = 6785;

@@ -14,7 +14,7 @@ use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::queue::QueueExpression;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::fib::supports_rule;
+use weft_nftables::fib::detect_queue_expression;
 use weft_nftables::layout::signals::{DNS_LOG_GROUP, DNS_QUEUE, DNS_RESPONSE_PRIORITY};
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::managed::ManagedTable;
@@ -100,11 +100,9 @@ impl ResponseTable {
 
     pub(super) fn write(&mut self, selection: &ResponseSelection) -> Result<(), NetlinkError> {
         if self.queue_expression.is_none() && !selection.queued_clients.is_empty() {
-            let native = Rule::default().queue_or_accept(QueueExpression::Native, DNS_QUEUE);
-            let has_native =
-                supports_rule(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, NFPROTO_INET, native);
-            self.queue_expression =
-                Some(if has_native { QueueExpression::Native } else { QueueExpression::Xtables });
+            let detected = detect_queue_expression(&mut NetlinkSocket::open(NETLINK_NETFILTER)?);
+            // Without either expression, the write fails with the kernel's error.
+            self.queue_expression = detected.or(Some(QueueExpression::Xtables));
         }
         let elements = |(client, namespace): (&IpAddr, &u32)| {
             [(CLIENTS, Vec::new()), (NAMESPACES, namespace.to_ne_bytes().into())].map(

@@ -14,7 +14,7 @@ use super::{
 };
 
 /// Starts two nodes whose agents correct conntrack entries every few seconds.
-fn start_cluster() -> Result<Cluster> {
+pub(super) fn start_cluster() -> Result<Cluster> {
     let cluster = Cluster::builder().nodes(2).start()?;
     for node in cluster.nodes() {
         // kube-proxy also sets the `close_wait` timeout.
@@ -36,7 +36,7 @@ pub(super) fn disable_tail_loss_probes(pod: &Netns) -> Result {
 }
 
 /// Points the service at `server` on every node.
-fn set_endpoint(cluster: &Cluster, server: &Pod) -> Result {
+pub(super) fn set_endpoint(cluster: &Cluster, server: &Pod) -> Result {
     for node in cluster.nodes() {
         node.exec(&["nft", "table ip proxy; flush table ip proxy"])?;
         install_proxy_rules(node, server.address())?;
@@ -89,33 +89,6 @@ fn a_half_closed_connection_gets_the_close_wait_timeout() -> Result {
         ends[1 - closer].write_all(b"!")?;
         ends[closer].read_exact(&mut [0])?;
         ends.iter().try_for_each(reset_on_close)?;
-    }
-    Ok(())
-}
-
-#[test]
-fn a_port_that_is_reused_after_a_reset_reaches_the_new_endpoint() -> Result {
-    let cluster = start_cluster()?;
-    let pods = cluster.add_pods_on(&[1, 2, 1, 2])?;
-    cluster.assert_reachable(&pods)?;
-    let service = SocketAddr::new(SERVICE_IP.parse()?, 80);
-    // From another node to this one, back, and then within the other node.
-    for server in [&pods[1], &pods[2], &pods[3], &pods[1]] {
-        set_endpoint(&cluster, server)?;
-        // The previous endpoint no longer listens, and would refuse the connection.
-        let listener = server.netns().run(|| TcpListener::bind((server.address(), PORT)))??;
-        let mut client = dial(&pods[0], service)?;
-        let (mut accepted, _) = listener.accept()?;
-        accepted.set_read_timeout(Some(WAIT_TIMEOUT))?;
-        for _ in 0..2000 {
-            client.write_all(b"?")?;
-            accepted.read_exact(&mut [0])?;
-            accepted.write_all(b"!")?;
-            client.read_exact(&mut [0])?;
-        }
-        reset_on_close(&client)?;
-        drop(client);
-        ensure!(accepted.read(&mut [0]).is_err(), "no reset");
     }
     Ok(())
 }

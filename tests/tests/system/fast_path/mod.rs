@@ -7,6 +7,7 @@ mod differential;
 pub(crate) mod first_packet;
 mod marks;
 mod mtu;
+mod nat;
 mod observers;
 mod policy;
 mod tracking;
@@ -20,13 +21,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use etherparse::TcpHeader;
 use nix::sys::socket::{
-    AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket, sockopt,
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, SockaddrStorage, bind,
+    connect, sendto, setsockopt, socket, sockopt,
 };
 use weft_lab::netns::Netns;
 use weft_lab::pods::{CniCall, Shim};
 use weft_tests::datagrams::Datagrams;
-use weft_tests::stream::{SteadyStream, bulk, bulk_in};
+use weft_tests::stream::{SteadyStream, bulk};
 use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, binaries, bpf_maps, wait_until};
 
 const PORT: u16 = 8080;
@@ -118,6 +121,28 @@ fn echo(stream: &mut TcpStream, times: u8) -> Result {
 /// Makes the connection close with a RST, so that the next one can reuse the port immediately.
 fn reset_on_close(stream: &TcpStream) -> Result {
     Ok(setsockopt(stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?)
+}
+
+/// Sends a RST for `stream` from its own pod, with a sequence number that the peer does not accept.
+fn forge_reset(pod: &Netns, stream: &TcpStream) -> Result {
+    let (from, to) = (stream.local_addr()?, stream.peer_addr()?);
+    let mut reset = TcpHeader::new(from.port(), to.port(), 0, 0);
+    reset.rst = true;
+    let (family, checksum) = match (from.ip(), to.ip()) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            (AddressFamily::Inet, reset.calc_checksum_ipv4_raw(from.octets(), to.octets(), &[]))
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => {
+            (AddressFamily::Inet6, reset.calc_checksum_ipv6_raw(from.octets(), to.octets(), &[]))
+        }
+        _ => bail!("{from} and {to} are of different families"),
+    };
+    reset.checksum = checksum.ok().context("no checksum")?;
+    let raw =
+        pod.run(|| socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Tcp))??;
+    let to = SockaddrStorage::from(SocketAddr::new(to.ip(), 0));
+    sendto(raw.as_raw_fd(), &reset.to_bytes(), &to, MsgFlags::empty())?;
+    Ok(())
 }
 
 fn is_fast_path_on(node: &Node) -> Result<bool> {
@@ -441,72 +466,6 @@ fn existing_pods_get_the_fast_path_without_packet_loss() -> Result {
     ensure!(node.status()?.dataplane.repairs == 0, "{:?}", node.status()?.dataplane);
     let installed = std::fs::read_to_string(node.spec().conf_dir().join("10-weft.conflist"))?;
     ensure!(installed.contains("\"fastPath\": true"), "{installed}");
-    Ok(())
-}
-
-/// Runs with and without masquerading, and also with checksum offload disabled, so that checksums
-/// are fully computed and verified.
-#[test]
-fn service_traffic_takes_the_fast_path_only_on_the_node_without_nat() -> Result {
-    let cluster = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48").start()?;
-    let pods = cluster.add_pods_on(&[1, 1, 2])?;
-    cluster.assert_reachable(&pods)?;
-    let (node, client) = (cluster.node(1), &pods[0]);
-    cluster.nodes().iter().try_for_each(install_forward_counters)?;
-    cluster.nodes().iter().try_for_each(wait_programs)?;
-    let mut port = PORT;
-    for offloaded in [true, false] {
-        for server in &pods {
-            for address in server.result.addresses().iter().map(ipnet::IpNet::addr) {
-                port += 1;
-                let (family, service) =
-                    if address.is_ipv6() { ("ip6", "fd00:96::a") } else { ("ip", SERVICE_IP) };
-                let (at, via) = (
-                    SocketAddr::new(address, port),
-                    SocketAddr::new(service.parse()?, port + 1000),
-                );
-                // A hairpin connection needs masquerading.
-                let snat_action = if !offloaded || server.address() == client.address() {
-                    "masquerade"
-                } else {
-                    "accept"
-                };
-                node.exec(&["nft", &format!(
-                    "table {family} nat {{
-                        chain in {{ type nat hook prerouting priority dstnat; tcp dport {} dnat to {at}; }}
-                        chain out {{ type nat hook postrouting priority srcnat; tcp dport {port} {snat_action}; }}
-                    }}", via.port()
-                )])?;
-                let stream = SteadyStream::start_via(&client.netns(), &server.netns(), at, via)?;
-                let slow_packets_per_100_echoes = |node| -> Result<u64> {
-                    let packets = forwarded_packets(node, address)?;
-                    let echoed = stream.echoed();
-                    wait_until("100 more echoes", WAIT_TIMEOUT, || {
-                        Ok(stream.echoed() > echoed + 100)
-                    })?;
-                    Ok(forwarded_packets(node, address)? - packets)
-                };
-                if server.address() == pods[2].address() {
-                    wait_until(
-                        &format!("packets via {via} to {at} to skip the stack"),
-                        WAIT_TIMEOUT,
-                        || Ok(slow_packets_per_100_echoes(cluster.node(2))? < 20),
-                    )?;
-                }
-                let packets = slow_packets_per_100_echoes(node)?;
-                ensure!(packets >= 190, "conntrack has translated {packets} of 200 packets");
-                stream.stop()?;
-                bulk_in(&client.netns(), &server.netns(), at, Some(via), 4 << 20)?;
-            }
-        }
-        for pod in &pods {
-            let counters =
-                pod.netns().run(|| std::fs::read_to_string("/proc/thread-self/net/snmp"))??;
-            let tcp = counters.lines().rfind(|line| line.starts_with("Tcp:"));
-            ensure!(tcp.is_some_and(|line| line.ends_with(" 0")), "wrong checksums: {counters}");
-            pod.netns().exec(&["ethtool", "-K", "eth0", "tx", "off", "rx", "off"])?;
-        }
-    }
     Ok(())
 }
 

@@ -3,7 +3,6 @@
 //! That is called a *handover*. `docs/design/first-packet.md` explains the design.
 
 mod maintenance;
-mod queue_thread;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -17,14 +16,12 @@ use weft_proto::settings::EncryptionMode;
 use super::Flows;
 use super::handover::{Connections, export};
 use crate::DataplaneConfig;
-use crate::firewall::first_packet::detect_support;
 use crate::model::Observed;
 
 /// The state of the feature on the data plane's thread.
 #[derive(Default)]
 pub(super) struct FirstPacket {
-    /// How the rules queue packets, or `None` if the feature is off.
-    pub queue: Option<QueueExpression>,
+    pub is_on: bool,
     /// Why new connections take the slow path although the feature is configured.
     disabled_reason: Option<String>,
     /// Why they take it temporarily.
@@ -34,14 +31,15 @@ pub(super) struct FirstPacket {
 }
 
 impl FirstPacket {
+    /// `queue` is the result of starting the thread that serves the handover queue.
     pub(super) fn start(
         config: &DataplaneConfig,
         flows: &Arc<Flows>,
-        nft: &mut NetlinkSocket,
+        queue: &Result<QueueExpression, String>,
     ) -> Self {
-        let started = start_threads(config, flows, nft);
+        let started = queue.clone().and_then(|_| start_maintenance(config, flows));
         Self {
-            queue: started.as_ref().ok().copied(),
+            is_on: started.is_ok(),
             disabled_reason: started.err(),
             backoff_reason: None,
             excludes_dns: config.observes_dns,
@@ -80,7 +78,7 @@ impl FirstPacket {
             None if self.excludes_dns => {
                 "on from the first packet, except for DNS (FLOW_HISTORY is on)".to_owned()
             }
-            None if self.queue.is_some() => "on from the first packet".to_owned(),
+            None if self.is_on => "on from the first packet".to_owned(),
             None => "on".to_owned(),
         }
     }
@@ -99,13 +97,8 @@ pub(super) fn recover(observed: &Observed, route: &mut NetlinkSocket) {
     }
 }
 
-/// Starts the threads that serve the connection table. Returns how the rules must queue packets, or
-/// why this node cannot use the table.
-fn start_threads(
-    config: &DataplaneConfig,
-    flows: &Arc<Flows>,
-    nft: &mut NetlinkSocket,
-) -> Result<QueueExpression, String> {
+/// Starts the thread that maintains the connection table, or returns why this node cannot use the table.
+fn start_maintenance(config: &DataplaneConfig, flows: &Arc<Flows>) -> Result<(), String> {
     // In all cases but the first, replies can arrive on a device that has no eBPF program.
     let obstacles = [
         (linux::version() < [6, 1, 0], "this kernel is older than Linux 6.1"),
@@ -116,10 +109,6 @@ fn start_threads(
     if let Some((_, why)) = obstacles.into_iter().find(|(applies, _)| *applies) {
         return Err(why.to_owned());
     }
-    let expression = detect_support(nft)?;
-    queue_thread::spawn(Arc::downgrade(flows))
-        .map_err(|error| format!("cannot start reading the netfilter queue: {error}"))?;
     maintenance::spawn(Arc::downgrade(flows), config.serves_services)
-        .map_err(|error| format!("cannot start a thread: {error}"))?;
-    Ok(expression)
+        .map_err(|error| format!("cannot start a thread: {error}"))
 }

@@ -21,6 +21,7 @@ use super::connection::{Connection, wait_readable};
 use super::plan::{Action, CLIENTS, HistoryPlan, Side};
 use super::testbed::{Testbed, service_address};
 use crate::fast_path::first_packet::has_conntrack_entry;
+use crate::fast_path::forge_reset;
 use crate::fast_path::mtu::ignore_path_mtu;
 
 /// How long a packet that should arrive may take on a busy machine.
@@ -135,6 +136,11 @@ impl<'a> History<'a> {
             }
             (Action::NextPort, _) => Ok(Observation::Done),
             (_, Some(connection)) => {
+                if let (Action::ForgeReset(side), Connection::Tcp { ends, .. }) =
+                    (action, &connection)
+                {
+                    forge_reset(self.namespace_of(&ends[side as usize])?, &ends[side as usize])?;
+                }
                 perform_action(connection, action, self.records.len(), timeout).map(|connection| {
                     self.connection = connection;
                     Observation::Done
@@ -155,6 +161,12 @@ impl<'a> History<'a> {
             outcome: outcome.map_err(|error| error.to_string()),
         });
         Ok(())
+    }
+
+    fn namespace_of(&self, end: &TcpStream) -> Result<&Netns> {
+        let own = end.local_addr()?.ip();
+        let mut pods = self.servers.iter().chain([&self.client]);
+        Ok(&pods.find(|(_, address)| address.ip() == own).context("no such pod")?.0)
     }
 
     /// The outer error is a failure of the test itself; the inner one is an observation.
@@ -229,6 +241,11 @@ fn perform_action(
             for from in [first, first.peer()].into_iter().cycle().take(count) {
                 connection.transfer(from, &message, timeout)?;
             }
+        }
+        Action::ForgeReset(side) => {
+            [side, side.peer()]
+                .into_iter()
+                .try_for_each(|from| connection.transfer(from, b"?", timeout))?;
         }
         Action::Send { from, bytes } => connection.transfer(from, &message(bytes), timeout)?,
         Action::Shutdown(side) => return connection.shutdown(side, timeout),

@@ -56,6 +56,8 @@ pub(super) enum Action {
     /// Closes one direction of a TCP connection. A second shutdown ends the connection.
     Shutdown(Side),
     Reset(Side),
+    /// Sends a RST that the peer ignores, and then exchanges messages.
+    ForgeReset(Side),
     /// Keeps sending until a policy ends the connection.
     AwaitDenial,
     /// Closes the connection, and moves to the next client port.
@@ -159,11 +161,9 @@ fn generate_events(rng: &mut SeededRng, suite: Suite) -> Vec<Event> {
     pool.extend(
         Tool::ALL.map(|tool| Event::Marks(pick(rng, &MarkRules::ALL), tool, port_range(rng, 20))),
     );
+    pool.push(Event::Restart { kill: true, turn_off: false });
     if suite == Suite::FirstPacket {
-        pool.extend(
-            [(true, false), (true, true), (false, true)]
-                .map(|(kill, turn_off)| Event::Restart { kill, turn_off }),
-        );
+        pool.extend([true, false].map(|kill| Event::Restart { kill, turn_off: true }));
         pool.extend([Event::Capture, Event::Nothing, Event::Nothing]);
     }
     let mut events = vec![Event::SetEndpoints(0)];
@@ -200,6 +200,7 @@ fn generate_round(rng: &mut SeededRng, udp: bool) -> Vec<Action> {
             (0 | 1, false) => Some(Action::Shutdown(side)),
             (2, false) => Some(Action::Reset(side)),
             (0, true) => Some(Action::Connect),
+            (4, false) => Some(Action::ForgeReset(side)),
             (1..=3, _) => Some(Action::Send { from: side, bytes: OVERSIZED_PAYLOAD_LEN }),
             _ => None,
         });

@@ -45,6 +45,7 @@ const LONG_TIMEOUTS: [&str; 4] = [
 pub(super) struct Testbed {
     lab: PolicyLab,
     fast_path: &'static str,
+    suite: Suite,
     captures: Vec<OwnedFd>,
     /// The last source port of a probe. These are below the ports of the histories.
     probe_source_port: u16,
@@ -81,6 +82,7 @@ impl Testbed {
         let testbed = Self {
             lab,
             fast_path,
+            suite: batch.suite,
             captures: Vec::new(),
             probe_source_port: 32_768,
             clients,
@@ -164,7 +166,9 @@ impl Testbed {
             node.spec_mut().env.push(("FAST_PATH".to_owned(), fast_path.to_owned()));
             node.start()?;
         }
-        self.lab.cluster.nodes().iter().try_for_each(wait_synced)?;
+        if self.suite == Suite::FirstPacket {
+            self.lab.cluster.nodes().iter().try_for_each(wait_synced)?;
+        }
         self.lab.converge_on(&[1, 2]).map(drop)
     }
 

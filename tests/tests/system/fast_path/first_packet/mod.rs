@@ -40,7 +40,7 @@ pub(super) fn has_conntrack_entry(node: &Node, tuple: Tuple) -> Result<bool> {
     Ok(conntrack_entry(node, tuple)?.is_some())
 }
 
-fn conntrack_entry(node: &Node, tuple: Tuple) -> Result<Option<Entry>> {
+pub(super) fn conntrack_entry(node: &Node, tuple: Tuple) -> Result<Option<Entry>> {
     Ok(conntrack::get(&mut open_netfilter(node)?, tuple)?)
 }
 

@@ -2,22 +2,17 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
 
 use anyhow::ensure;
 use nix::libc::linger;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, sendto, setsockopt,
-    socket, sockopt,
-};
+use nix::sys::socket::{setsockopt, sockopt};
 use serde_json::json;
 use weft_netlink::conntrack::uapi::{TCP_CONNTRACK_CLOSE, TCP_CONNTRACK_ESTABLISHED};
-use weft_netlink::uapi::TCPHDR_RST;
 use weft_tests::services::{endpoint, proxy_status, service, slice};
 
 use super::*;
 use crate::fast_path::observers::open_capture_socket;
-use crate::fast_path::{dial_from, wait_fast_path_status};
+use crate::fast_path::{dial_from, forge_reset, wait_fast_path_status};
 
 const PORT: u16 = 9000;
 
@@ -129,14 +124,7 @@ fn conntrack_follows_a_transfer_that_it_has_joined_midway() -> Result {
 fn a_spurious_reset_does_not_end_a_connection() -> Result {
     let setup = Setup::start()?;
     let ends = setup.connect_untracked(setup.frontend)?;
-    let mut reset = [0; 20];
-    reset[..4]
-        .copy_from_slice([ends.tuple.source.port(), PORT].map(u16::to_be_bytes).as_flattened());
-    (reset[12], reset[13]) = (5 << 4, TCPHDR_RST);
-    let raw = setup.lab.pod('a').run(|| {
-        socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Tcp)
-    })??;
-    sendto(raw.as_raw_fd(), &reset, &SockaddrStorage::from(setup.frontend), MsgFlags::empty())?;
+    forge_reset(&setup.lab.pod('a'), &ends.client)?;
     setup.wait_entry(ends.tuple, TCP_CONNTRACK_ESTABLISHED, 3600)?;
     ends.exchange()
 }

@@ -1,0 +1,53 @@
+//! Keeps a new TCP connection from inheriting the NAT of a reset one that has used the fast path.
+//!
+//! Conntrack does not accept a RST after packets that it has not seen. The entry stays established, so
+//! the next connection from the same port would reach the old Service endpoint. These rules remember
+//! the connections that their client has reset, and queue the next SYN with the same addresses and
+//! ports until the agent has deleted the entry. A RST alone, which may be forged, deletes nothing.
+
+use std::time::Duration;
+
+use weft_netlink::uapi::{IPPROTO_TCP, TCPHDR_FIN, TCPHDR_RST};
+use weft_nftables::expr::queue::QueueExpression;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::layout::signals::{HANDOVER_QUEUE, LABEL_SERVER_RESET};
+use weft_nftables::types::{IPV4, IPV6, PORT, concat};
+use weft_proto::Family;
+
+use super::spec::{AddRule, DynamicSets, set};
+
+/// The original tuples of reset connections. With the default conntrack timeouts, the agent's
+/// correction makes their entries expire within 25 s.
+pub(super) const SETS: DynamicSets = DynamicSets {
+    specs: &[
+        set("reset4", concat(&[IPV4, IPV4, PORT, PORT]), &[4, 4, 4, 4]),
+        set("reset6", concat(&[IPV6, IPV6, PORT, PORT]), &[16, 16, 4, 4]),
+    ],
+    capacity: 65_536,
+    timeout: Duration::from_secs(120),
+    gc_interval: Some(Duration::from_secs(10)),
+};
+
+/// Adds the rules that remember the reset connections among those that pass `chain`.
+pub(super) fn add_rules(chain: &'static str, add: &mut AddRule<'_>) {
+    add(chain, Rule::default().has_tcp_flag(TCPHDR_RST).in_direction(false).jump("remember"));
+    // After a spurious RST, conntrack may ignore the orderly close.
+    let closing = Rule::default().has_tcp_flag(TCPHDR_FIN).has_label(LABEL_SERVER_RESET);
+    add(chain, closing.jump("remember"));
+    for (family, set) in Family::ALL.into_iter().zip(SETS.specs) {
+        let tcp = Rule::default().family(family).l4proto(IPPROTO_TCP);
+        add("remember", tcp.load_original_endpoints(family).update_set(set.name, REG));
+    }
+}
+
+/// Adds the rules that queue a SYN before conntrack sees it. They must be the last ones in `guard`,
+/// because a queued packet continues with the next base chain. Without an agent, the SYN passes.
+pub(super) fn add_queue_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
+    for (family, set) in Family::ALL.into_iter().zip(SETS.specs) {
+        let syn = Rule::default().initial_syn().family(family).l4proto(IPPROTO_TCP);
+        let reopening = syn.load_endpoints(family).lookup(set.name, REG, None);
+        // `nft list` needs the key of each expression to be loaded for it.
+        let forgotten = reopening.load_endpoints(family).delete_from_set(set.name, REG, None);
+        add("guard", forgotten.queue_or_accept(queue, HANDOVER_QUEUE));
+    }
+}
