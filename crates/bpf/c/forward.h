@@ -56,6 +56,14 @@ static __always_inline void set_tunnel_key(struct __sk_buff *skb, const struct f
     bpf_skb_set_tunnel_key(skb, &key, offsetofend(struct bpf_tunnel_key, tunnel_label), flags);
 }
 
+static __always_inline int send_to_vxlan_device(struct __sk_buff *skb, const struct flow *flow)
+{
+    if (flow->next_hop == NEXT_HOP_ROUTED)
+        return (int)bpf_redirect_neigh(flow->egress.ifindex, NULL, 0, 0);
+    set_tunnel_key(skb, flow);
+    return (int)bpf_redirect(flow->egress.ifindex, 0);
+}
+
 // Passes a packet to the slow path, where the learning programs may see it.
 static __always_inline int pass_with_arrival(const struct frame *frame, const struct tuple *key)
 {
@@ -113,11 +121,8 @@ static __always_inline int transmit(struct __sk_buff *skb, struct flow_entry *en
             entry->vxlan_seen_at = now;
         return deliver_to_pod(skb, flow);
     }
-    if (flow->next_hop == NEXT_HOP_ROUTED)
-        return (int)bpf_redirect_neigh(flow->egress.ifindex, NULL, 0, 0);
     if (flow->next_hop == NEXT_HOP_TUNNEL4 &&
         try_encapsulate(skb, entry, slot_index(key_hash), flow, now, outer_sport, &uplink))
         return (int)bpf_redirect(uplink, 0);
-    set_tunnel_key(skb, flow);
-    return (int)bpf_redirect(flow->egress.ifindex, 0);
+    return send_to_vxlan_device(skb, flow);
 }

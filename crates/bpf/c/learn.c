@@ -5,13 +5,13 @@
 SEC("classifier")
 int PER_FAMILY(learn_pod)(struct __sk_buff *skb)
 {
-    learn_flow(skb, false);
+    learn_flow(skb, SIDE_POD);
     return TC_ACT_UNSPEC;
 }
 
 SEC("classifier")
 int PER_FAMILY(learn_tunnel)(struct __sk_buff *skb)
 {
-    learn_flow(skb, true);
+    learn_flow(skb, SIDE_TUNNEL);
     return TC_ACT_UNSPEC;
 }

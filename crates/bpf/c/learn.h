@@ -3,6 +3,13 @@
 
 #include "flow.h"
 
+// The kind of device on which a learning program runs.
+enum side {
+    SIDE_POD,
+    SIDE_TUNNEL,
+    SIDE_UPLINK,
+};
+
 // Finds the key with which a packet has entered the slow path. `flow->egress` has its tuple after
 // NAT, with the ingress device. Returns false if the arrival record does not describe the packet.
 // That happens after a queue, or if a rule has changed more than forward() would.
@@ -69,18 +76,29 @@ static __always_inline void store_flow(struct flow *flow, __u64 datagram_len)
 
 // Adds the packet's next hop and the time to a flow. Returns whether the flow may be stored.
 static __always_inline bool complete_flow(struct __sk_buff *skb, const struct frame *frame,
-                                          bool is_tunnel, struct flow *flow)
+                                          enum side side, struct flow *flow)
 {
     flow->egress.ifindex = skb->ifindex;
     copy32(&flow->macs, &frame->macs, sizeof(flow->macs));
     __builtin_memset(flow->remote, 0, sizeof(flow->remote));
-    flow->next_hop = is_tunnel ? read_tunnel_key(skb, flow) : NEXT_HOP_POD;
+    if (side == SIDE_TUNNEL)
+        flow->next_hop = read_tunnel_key(skb, flow);
+    else
+        flow->next_hop = side == SIDE_POD ? NEXT_HOP_POD : NEXT_HOP_UPLINK;
     flow->learned_at = bpf_ktime_get_coarse_ns();
     // Do not learn right after a change, because the packet may have been handled before it.
     return is_in_valid_period(flow->learned_at);
 }
 
-static __always_inline void learn_flow(struct __sk_buff *skb, bool is_tunnel)
+static __always_inline void invalidate_reverse(const struct tuple *egress, __u32 ifindex)
+{
+    struct flow_entry *reverse = find_reverse_entry(egress, ifindex);
+
+    if (reverse)
+        reverse->flow.learned_at = 0;
+}
+
+static __always_inline void learn_flow(struct __sk_buff *skb, enum side side)
 {
     bool is_selected = skb->priority == CONFIG(learn_priority);
     struct flow flow;
@@ -94,14 +112,15 @@ static __always_inline void learn_flow(struct __sk_buff *skb, bool is_tunnel)
     // Send the reply to a SYN, FIN or RST through the slow path. Conntrack must see it: without the
     // ACK of a FIN, a half-closed connection stays in FIN_WAIT and expires early.
     if (tcp_flags) {
-        struct flow_entry *reverse = find_reverse_entry(&flow.egress, skb->ifindex);
-        if (reverse)
-            reverse->flow.learned_at = 0;
+        invalidate_reverse(&flow.egress, skb->ifindex);
+        // With direct server return, the requests arrive through the tunnel.
+        if (side == SIDE_UPLINK)
+            invalidate_reverse(&flow.egress, state.tunnel_ifindex);
         return;
     }
     // The fast path would lose a mark that another program has set.
     if (!is_selected || skb->mark || !find_arrival(frame, &flow))
         return;
-    if (complete_flow(skb, frame, is_tunnel, &flow))
+    if (complete_flow(skb, frame, side, &flow))
         store_flow(&flow, large_datagram_len(skb, &flow.key));
 }

@@ -46,6 +46,8 @@ enum next_hop {
     NEXT_HOP_POD = 0,
     // Into the tunnel, to the endpoint that a route lookup yields.
     NEXT_HOP_ROUTED = 1,
+    // Out of the uplink, without a tunnel. See first_packet/external.h.
+    NEXT_HOP_UPLINK = 2,
     // Into the tunnel, to the IPv4 or IPv6 endpoint that is stored in the entry.
     NEXT_HOP_TUNNEL4 = 4,
     NEXT_HOP_TUNNEL6 = 6,

@@ -469,7 +469,7 @@ impl Driver {
         let intent = self.target.intent.clone().unwrap_or_default();
         self.fast_path.load(&self.config, &self.cache.observed, has_v6(&intent));
         self.config.fast_path = self.fast_path.needs_rules();
-        self.config.fast_path_scope = self.fast_path.scope();
+        self.config.fast_path_scope = self.fast_path.scope(&self.cache.observed);
         let ipv6 = intent.peers.values().any(|peer| peer.underlay.is_ipv6());
         let (mut facts, mut mtu) = node_facts(&self.config, &self.cache.observed, ipv6);
         // A VPN recreates its interface when it restarts. Pods that start meanwhile keep their MTU

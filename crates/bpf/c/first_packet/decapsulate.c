@@ -1,7 +1,7 @@
-// The ingress program on the uplink. See ../decapsulate.h.
+// The ingress program on the uplink. See ../decapsulate.h and external.h.
 
-#include "../decapsulate.h"
 #include "apply.h"
+#include "external.h"
 
 // Returns whether the packet may skip the VXLAN device. `back` is the entry of its replies.
 static __always_inline bool may_deliver(const struct __sk_buff *skb,
@@ -40,7 +40,7 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
         return TC_ACT_UNSPEC;
     const struct outer_headers *headers = pull_tunnel_packet(skb, TCP_HEADERS_LEN);
     if (!headers)
-        return TC_ACT_UNSPEC;
+        return forward_external(skb, &plan.flow);
     const struct frame *frame = (const void *)headers + OUTER_LEN;
     if (!parse_frame(skb, frame, tunnel_ifindex, &plan.flow.key, &tcp_flags) ||
         hop_limit(frame) <= 1)

@@ -1,17 +1,8 @@
 // The ingress program on pods' veths and on the VXLAN device.
 
 #include "apply.h"
+#include "external.h"
 #include "unsupported.h"
-
-// Returns the frame, with its transport header in the linear data.
-static __always_inline const struct frame *pull_headers(struct __sk_buff *skb)
-{
-    __u32 len = skb->len;
-
-    if (!is_linear(skb, skb_data(skb), TCP_HEADERS_LEN))
-        bpf_skb_pull_data(skb, len < TCP_HEADERS_LEN ? len : TCP_HEADERS_LEN);
-    return skb_data(skb);
-}
 
 // Returns the port that the VXLAN device would choose, so that the connections of one path are
 // still spread over the links of the underlay and the queues of the receiver.
@@ -70,9 +61,12 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
     }
     plan.key_hash = hash_key(&plan.flow.key);
     plan.entry = find_valid_flow(&plan.flow, plan.key_hash, tcp_flags, &plan.now);
-    if (plan.entry && may_forward_busy(skb, frame, plan.entry, &plan.flow)) {
+    if (plan.entry && may_forward_busy(skb, frame, plan.entry, &plan.flow) &&
+        is_next_hop_current(&plan.flow, plan.now)) {
         if (!count_and_rewrite(skb, frame, plan.entry, &plan.flow))
             return TC_ACT_SHOT;
+        if (plan.flow.next_hop == NEXT_HOP_UPLINK)
+            return (int)bpf_redirect(plan.flow.egress.ifindex, 0);
     } else {
         init_plan(skb, frame, 0, &plan);
         enum action action = make_plan(control, skb->ifindex, &plan);

@@ -109,7 +109,7 @@ static __always_inline void reserve_translated_source(const struct tuple *egress
         conn->status = 0;
 }
 
-static __always_inline void learn_path(struct __sk_buff *skb, bool is_tunnel)
+static __always_inline void learn_path(struct __sk_buff *skb, enum side side)
 {
     __u32 selection = take_selection(skb);
     struct flow path;
@@ -140,7 +140,7 @@ static __always_inline void learn_path(struct __sk_buff *skb, bool is_tunnel)
     } else {
         path.key.sport = 0;
     }
-    if (!complete_flow(skb, frame, is_tunnel, &path))
+    if (!complete_flow(skb, frame, side, &path))
         return;
     // A choice that is still the priority was not applied: its packet had a conntrack entry.
     if (!(selection & TARGET_FLAG))
@@ -152,15 +152,15 @@ static __always_inline void learn_path(struct __sk_buff *skb, bool is_tunnel)
 SEC("classifier")
 int PER_FAMILY(learn_pod)(struct __sk_buff *skb)
 {
-    learn_path(skb, false);
-    learn_flow(skb, false);
+    learn_path(skb, SIDE_POD);
+    learn_flow(skb, SIDE_POD);
     return TC_ACT_UNSPEC;
 }
 
 SEC("classifier")
 int PER_FAMILY(learn_tunnel)(struct __sk_buff *skb)
 {
-    learn_path(skb, true);
-    learn_flow(skb, true);
+    learn_path(skb, SIDE_TUNNEL);
+    learn_flow(skb, SIDE_TUNNEL);
     return TC_ACT_UNSPEC;
 }

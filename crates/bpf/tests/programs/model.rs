@@ -15,6 +15,7 @@ pub(crate) const ACK: u8 = 16;
 /// The values of a flow entry's next hop.
 pub(crate) const POD: u32 = 0;
 pub(crate) const ROUTED: u32 = 1;
+pub(crate) const UPLINK: u32 = 2;
 pub(crate) const TUNNEL4: u32 = 4;
 pub(crate) const TUNNEL6: u32 = 6;
 

@@ -159,11 +159,19 @@ impl FastPath {
     }
 
     /// Returns which connections the nftables rules must select.
-    pub(crate) fn scope(&self) -> FastPathScope {
+    pub(crate) fn scope(&self, observed: &Observed) -> FastPathScope {
         if !self.needs_rules() {
             return FastPathScope::default();
         }
-        FastPathScope { queue: self.queue.clone().ok(), first_packet: self.first_packet.is_on }
+        // Programs are attached to the uplink with tcx, which Linux 6.6 added.
+        let has_external = self.first_packet.is_on && linux::version() >= [6, 6, 0];
+        let uplink = self.program_config.and_then(|config| config.uplink).filter(|_| has_external);
+        let uplink = observed.links.iter().find(|(_, link)| Some(link.index) == uplink);
+        FastPathScope {
+            queue: self.queue.clone().ok(),
+            first_packet: self.first_packet.is_on,
+            uplink: uplink.map(|(name, _)| name.clone()),
+        }
     }
 
     pub(crate) fn is_on(&self) -> bool {

@@ -37,20 +37,34 @@ pub struct FastPathScope {
     pub(crate) queue: Option<QueueExpression>,
     /// Whether new connections are accelerated.
     pub(crate) first_packet: bool,
+    /// The uplink, if connections into and out of the cluster are accelerated on it.
+    pub(crate) uplink: Option<String>,
 }
 
 /// Adds the rules that select connections for the fast path.
 pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
     let busy = Rule::default().min_ct_packets(BUSY_PACKET_THRESHOLD);
-    add("forward", busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE).ordinary_connection().jump("busy"));
+    if let Some(uplink) = &scope.uplink {
+        add("forward", busy.ordinary_connection().jump("devices"));
+        add("devices", Rule::default().iif_prefix(BRIDGE).oif_prefix(BRIDGE).goto("busy"));
+        add("devices", Rule::default().iif_prefix(BRIDGE).oif(uplink).goto("busy"));
+        add("devices", Rule::default().iif(uplink).oif_prefix(BRIDGE).goto("busy"));
+    } else {
+        let between_pods = busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE);
+        add("forward", between_pods.ordinary_connection().jump("busy"));
+    }
     add("busy", Rule::default().without_nat().goto("eligible"));
     if scope.queue.is_some() {
         // kube-proxy moves a UDP flow to another endpoint by deleting its conntrack entry, which the
         // fast path would not notice.
         let tcp = || Rule::default().l4proto(IPPROTO_TCP).in_default_zone();
-        // Other clients may be outside the cluster.
-        add("busy", tcp().in_direction(false).iif_group(POD_GROUP).goto("translated"));
-        add("busy", tcp().in_direction(true).oif_group(POD_GROUP).goto("translated"));
+        if scope.uplink.is_some() {
+            add("busy", tcp().goto("translated"));
+        } else {
+            // Any other client may be outside the cluster.
+            add("busy", tcp().in_direction(false).iif_group(POD_GROUP).goto("translated"));
+            add("busy", tcp().in_direction(true).oif_group(POD_GROUP).goto("translated"));
+        }
         reopening::add_rules("translated", add);
         add("translated", Rule::default().goto("eligible"));
     }

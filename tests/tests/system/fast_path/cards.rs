@@ -6,13 +6,14 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use weft_tests::services::echo::{ECHO_PORT, EchoServer, Transport};
-use weft_tests::stream::{SteadyStream, bulk};
-use weft_tests::{Cluster, Pod, Result};
+use weft_tests::stream::{SteadyStream, bulk, bulk_in};
+use weft_tests::{Cluster, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 use super::first_packet::open_untracked_from;
 use super::underlay::{
     UdpFlow, assert_no_bypass, assert_no_checksum_errors, wait_for_echoes, wait_vxlan_bypass,
 };
+use super::{forwarded_packets, install_forward_counters};
 
 fn run_shell(command: &str) -> Result {
     ensure!(Command::new("sh").args(["-c", command]).status()?.success(), "{command}");
@@ -73,7 +74,20 @@ fn check_first_packets(cluster: &mut Cluster, pods: &[Pod]) -> Result {
             }
         }
     }
-    Ok(())
+    // Masqueraded connections leave and enter by the NIC, without a tunnel.
+    let (other, outside) = (cluster.node(2).netns(), (cluster.node(2).plan.address, 0).into());
+    install_forward_counters(cluster.node(1))?;
+    let stream = SteadyStream::start_in(&client, &other, outside)?;
+    wait_until("masqueraded packets to skip the forward hook", WAIT_TIMEOUT, || {
+        let (before, echoed) = (forwarded_packets(cluster.node(1), outside.ip())?, stream.echoed());
+        wait_for_echoes(&stream)?;
+        // Under emulation, most outbound packets are more than 50 ms apart.
+        let slow_packets = forwarded_packets(cluster.node(1), outside.ip())? - before;
+        Ok(2 * slow_packets < 3 * (stream.echoed() - echoed))
+    })?;
+    stream.stop()?;
+    bulk_in(&client, &other, outside, None, 2 << 20)?;
+    assert_no_checksum_errors(&other)
 }
 
 #[test]
@@ -102,7 +116,7 @@ fn nics_carry_packets_that_bypass_the_vxlan_device() -> Result {
             bulk(&pods[0], &pods[1], 2 << 20)?;
         }
         check_first_packets(&mut cluster, &pods)?;
-        pods.iter().try_for_each(assert_no_checksum_errors)?;
+        pods.iter().try_for_each(|pod| assert_no_checksum_errors(&pod.netns()))?;
         println!("{driver}: ok");
     }
     Ok(())

@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use anyhow::{Context, bail, ensure};
+use weft_lab::netns::Netns;
 use weft_proto::checksum::checksum;
 use weft_proto::id::NodeId;
 use weft_proto::names::{VNI, VXLAN, VXLAN_PORT, vxlan_mac};
@@ -97,8 +98,8 @@ pub(super) fn wait_for_echoes(stream: &SteadyStream) -> Result {
         .map(drop)
 }
 
-pub(super) fn assert_no_checksum_errors(pod: &Pod) -> Result {
-    let errors = pod.netns().exec(&["nstat", "-asz", "*CsumErrors", "*InHdrErrors"])?;
+pub(super) fn assert_no_checksum_errors(netns: &Netns) -> Result {
+    let errors = netns.exec(&["nstat", "-asz", "*CsumErrors", "*InHdrErrors"])?;
     let mut counters = errors.lines().filter_map(|line| line.split_whitespace().nth(1));
     ensure!(errors.contains("TcpInCsumErrors") && counters.all(|count| count == "0"), "{errors}");
     Ok(())
@@ -130,7 +131,7 @@ fn small_packets_of_both_families_bypass_the_vxlan_device() -> Result {
         }
         for pod in &pods {
             pod.netns().exec(&["ethtool", "-K", "eth0", "rx", "off"])?;
-            assert_no_checksum_errors(pod)?;
+            assert_no_checksum_errors(&pod.netns())?;
         }
     }
     Ok(())

@@ -3,6 +3,7 @@
 
 mod availability;
 mod counters;
+mod external;
 mod faults;
 mod services;
 mod tcp;

@@ -1,0 +1,48 @@
+// Forwards the busy flows between the uplink and a pod or the tunnel. They stay in conntrack,
+// because the programs on the uplink are detached when the agent exits.
+#pragma once
+
+#include "../decapsulate.h"
+#include "plan.h"
+
+// The agent does not watch the routes and neighbors behind the uplink. So a flow that leaves by it
+// is learned again as often as the outer headers of the tunnel are.
+static __always_inline bool is_next_hop_current(const struct flow *flow, __u64 now)
+{
+    return flow->next_hop != NEXT_HOP_UPLINK ||
+           (state.tunnel_ifindex && now - flow->learned_at <= TUNNEL_BYPASS_TTL);
+}
+
+// Returns whether the flow's replies have recently left by this device, unencrypted. Otherwise its
+// packets may need the host's IPsec policy check.
+static __always_inline bool has_cleartext_replies(const struct flow *flow, __u64 now)
+{
+    const struct flow_entry *reply = find_reply_entry(flow);
+
+    return reply && reply->flow.next_hop == NEXT_HOP_UPLINK &&
+           reply->flow.egress.ifindex == (flow->key.ifindex & ~UDP_BIT) &&
+           now - reply->flow.learned_at <= CONFIG(flow_ttl_ns);
+}
+
+// Handles a packet that arrives on the uplink, and is not one of the tunnel.
+static __always_inline int forward_external(struct __sk_buff *skb, struct flow *flow)
+{
+    __u8 tcp_flags;
+    __u64 now;
+
+    if (skb->protocol != bpf_htons(ETH_P_FAMILY))
+        return TC_ACT_UNSPEC;
+    const struct frame *frame = pull_headers(skb);
+    if (skb->pkt_type != PACKET_HOST || skb->mark || skb->vlan_present ||
+        !parse_frame(skb, frame, skb->ifindex, &flow->key, &tcp_flags))
+        return pass_without_arrival();
+    struct flow_entry *entry = find_valid_flow(flow, hash_key(&flow->key), tcp_flags, &now);
+    if (!entry || flow->next_hop == NEXT_HOP_UPLINK || !may_forward_busy(skb, frame, entry, flow) ||
+        !has_cleartext_replies(flow, now))
+        return pass_with_arrival(frame, &flow->key);
+    if (!count_and_rewrite(skb, frame, entry, flow))
+        return TC_ACT_SHOT;
+    // Only the VXLAN device discards the checksum that the NIC has computed for the packet.
+    return flow->next_hop == NEXT_HOP_POD ? deliver_to_pod(skb, flow)
+                                          : send_to_vxlan_device(skb, flow);
+}
