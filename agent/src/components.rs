@@ -52,7 +52,6 @@ pub(crate) fn dataplane_config(
         expects_egress_guard: config.load_balancer.is_enabled && boot.kubernetes.is_some(),
         fast_path: config.fast_path,
         first_packet: config.first_packet,
-        observes_dns: config.flow_history && config.expect_npc && boot.kubernetes.is_some(),
         fast_path_scope: weft_dataplane::FastPathScope::default(),
         lightweight: true,
         masquerade: config.masquerade,

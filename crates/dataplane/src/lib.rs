@@ -109,8 +109,6 @@ pub struct DataplaneConfig {
     pub fast_path: bool,
     /// Lets new connections bypass it too, if this node allows that.
     pub first_packet: bool,
-    /// Whether the flow history reads all pods' DNS responses, which keeps them on the slow path.
-    pub observes_dns: bool,
     /// The part of `fast_path` and `first_packet` that this node supports. The data plane detects this
     /// itself.
     pub fast_path_scope: FastPathScope,
@@ -148,7 +146,6 @@ impl DataplaneConfig {
             expects_egress_guard: false,
             fast_path: false,
             first_packet: false,
-            observes_dns: false,
             fast_path_scope: FastPathScope::default(),
             lightweight: true,
             masquerade: true,

@@ -16,7 +16,7 @@ macro_rules! define {
 }
 
 // sys/socket.h, linux/sockios.h, linux/if.h, linux/if_ether.h, linux/if_packet.h, linux/in.h
-pub use libc::{ARPOP_REPLY, ARPOP_REQUEST, PACKET_HOST, PACKET_OTHERHOST};
+pub use libc::{ARPOP_REPLY, ARPOP_REQUEST, PACKET_BROADCAST, PACKET_HOST, PACKET_OTHERHOST};
 from_libc! {
     u8: AF_UNSPEC, AF_INET, AF_INET6, AF_BRIDGE;
     u8: IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_IGMP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP;

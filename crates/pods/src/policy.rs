@@ -51,6 +51,7 @@ pub fn start(
         trusted_servers: config.policy_dns_servers.clone(),
         min_ttl: config.policy_dns_min_ttl,
         observes_all_pods: config.flow_history,
+        has_first_packet_fast_path: config.first_packet,
     };
     let engine_config = PolicyConfig {
         settings,

@@ -64,6 +64,20 @@ static __always_inline enum action record_packet(struct control *control, struct
     return is_recorded ? ACTION_FORWARD : ACTION_HAND_OVER;
 }
 
+// Passes a copy of a DNS response to the slow path, as a broadcast that arrives on the bridge. A
+// rule logs it for the flow history, and drops it. Invalidates all pointers into the packet.
+static __always_inline void copy_for_agent(struct __sk_buff *skb, const struct control *control,
+                                           const struct plan *plan)
+{
+    const __u8 broadcast[ETH_ALEN] = {0xff, 0xff, 0xff, 0xff, 0xff, 0xff};
+
+    if (!has_copied_replies(&plan->flow))
+        return;
+    bpf_skb_store_bytes(skb, 0, broadcast, sizeof(broadcast), 0);
+    bpf_clone_redirect(skb, control->bridge_ifindex, BPF_F_INGRESS);
+    bpf_skb_store_bytes(skb, 0, plan->flow.macs.dest, ETH_ALEN, 0);
+}
+
 // Applies DNAT to a request, or reverses it for a reply. Returns false if the kernel is out of
 // memory.
 static __always_inline bool apply_nat(struct __sk_buff *skb, const struct plan *plan)

@@ -59,7 +59,11 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
         if (!count_and_rewrite(skb, frame, busy, &plan.flow))
             return TC_ACT_SHOT;
     } else {
+        const struct control *control = lookup_control();
+
         rewrite_headers(skb, frame, &plan.flow.macs);
+        if (control)
+            copy_for_agent(skb, control, &plan);
         if (!apply_nat(skb, &plan))
             return TC_ACT_SHOT;
     }

@@ -77,6 +77,7 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
         if (action != ACTION_FORWARD)
             return pass_to_slow_path(skb, frame, control, &plan, action);
         rewrite_headers(skb, frame, &plan.flow.macs);
+        copy_for_agent(skb, control, &plan);
         if (!apply_nat(skb, &plan))
             return TC_ACT_SHOT;
         if (plan.flow.next_hop == NEXT_HOP_TUNNEL4)

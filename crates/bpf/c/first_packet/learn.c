@@ -62,7 +62,7 @@ static __always_inline __u32 take_selection(struct __sk_buff *skb)
     __u32 priority = skb->priority;
 
     if (priority != PRIORITY_FIRST_REQUEST && priority != PRIORITY_FIRST_REPLY &&
-        priority != PRIORITY_SOURCE_NAT) {
+        priority != PRIORITY_COPIED_REPLY && priority != PRIORITY_SOURCE_NAT) {
         if (!(priority & TARGET_FLAG) || !skb->ingress_ifindex)
             return 0;
         const struct control *control = lookup_control();
@@ -121,6 +121,9 @@ static __always_inline void learn_path(struct __sk_buff *skb, enum side side)
     const struct frame *frame = skb_data(skb);
     if (!records || !parse_frame(skb, frame, skb->ingress_ifindex, &path.egress, &tcp_flags))
         return;
+    bool is_copied = selection == PRIORITY_COPIED_REPLY;
+    if (is_copied)
+        selection = PRIORITY_FIRST_REPLY;
     reserve_udp_destination(&path.egress);
     if (selection == PRIORITY_SOURCE_NAT) {
         reserve_translated_source(&path.egress, l4_protocol(frame));
@@ -142,6 +145,8 @@ static __always_inline void learn_path(struct __sk_buff *skb, enum side side)
     }
     if (!complete_flow(skb, frame, side, &path))
         return;
+    if (is_copied && side == SIDE_POD)
+        path.remote[0] = 1;
     // A choice that is still the priority was not applied: its packet had a conntrack entry.
     if (!(selection & TARGET_FLAG))
         store_path(&path);

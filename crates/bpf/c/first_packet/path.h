@@ -7,7 +7,7 @@
 //   client, port 0   server           the path of requests
 //   client, port 0   frontend         NEXT_HOP_SERVICE, with the Service's target in `remote[0]`
 //   client, port N   frontend         the path of requests to endpoint N, which is in `egress`
-//   server           client, port 0   the path of replies
+//   server           client, port 0   the path of replies. See also has_copied_replies()
 #pragma once
 
 #include "table.h"
@@ -66,4 +66,10 @@ static __always_inline bool admits_new_connections(const struct flow *path, __u6
     __u64 learned_at = path->learned_at;
 
     return is_in_valid_period(learned_at) && now - learned_at < PATH_RENEWAL_AGE;
+}
+
+// Returns whether the agent needs a copy of each packet on this path of replies.
+static __always_inline bool has_copied_replies(const struct flow *path)
+{
+    return path->next_hop == NEXT_HOP_POD && path->remote[0];
 }

@@ -9,6 +9,7 @@
 #define PRIORITY_HANDOVER (CONFIG(learn_priority) + 0x30)
 #define PRIORITY_EXPORT (CONFIG(learn_priority) + 0x40)
 #define PRIORITY_SOURCE_NAT (CONFIG(learn_priority) + 0x50)
+#define PRIORITY_COPIED_REPLY (CONFIG(learn_priority) + 0x60)
 
 #define BUCKET_BITS (IPV6 ? 12 : 14)
 #define BUCKET_SLOTS 4
@@ -129,6 +130,8 @@ struct control {
     // The UDP source ports of the VXLAN device.
     __u64 first_tunnel_port;
     __u64 tunnel_port_count;
+    // The ifindex of the bridge `weft`.
+    __u64 bridge_ifindex;
     // Set when a connection is added, and cleared by the agent.
     __u64 has_added;
     // One bit for each bucket in which a connection may have CONN_HANDOVER.

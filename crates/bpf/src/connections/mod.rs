@@ -25,4 +25,6 @@ pub enum Signal {
     Export = 0x40,
     /// From a rule: this packet opens a connection whose source conntrack has changed.
     SourceNat = 0x50,
+    /// From a rule: like [`Self::FirstReply`], and the agent needs a copy of each reply on the path.
+    CopiedReply = 0x60,
 }

@@ -25,6 +25,7 @@ pub(super) enum ControlField {
     ServesServices,
     FirstTunnelPort,
     TunnelPortCount,
+    BridgeIfindex,
     HasAdded,
     Requests,
 }
@@ -128,6 +129,11 @@ impl ConnectionTable {
         self.field(ControlField::ServesServices).store(serves_services.into(), SeqCst);
         self.field(ControlField::FirstTunnelPort).store(tunnel_ports.start.into(), SeqCst);
         self.field(ControlField::TunnelPortCount).store(tunnel_ports.len() as u64, SeqCst);
+    }
+
+    /// Tells the programs the device on which they inject the copies of DNS responses.
+    pub fn set_bridge(&self, ifindex: u32) {
+        self.field(ControlField::BridgeIfindex).store(ifindex.into(), SeqCst);
     }
 
     /// Returns whether a connection was added since the previous call.

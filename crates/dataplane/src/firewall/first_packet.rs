@@ -5,7 +5,7 @@ use weft_bpf::connections::Signal;
 use weft_nftables::expr::Rule;
 use weft_nftables::expr::queue::QueueExpression;
 use weft_nftables::layout::Stage;
-use weft_nftables::layout::signals::{HANDOVER_QUEUE, LEARN_PRIORITY};
+use weft_nftables::layout::signals::{DNS_COPY_PRIORITY, HANDOVER_QUEUE, LEARN_PRIORITY};
 use weft_proto::names::BRIDGE;
 
 use super::spec::AddRule;
@@ -24,22 +24,26 @@ pub(super) fn add_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
     add("local", Rule::default().has_priority(tc_priority(Signal::Export)).notrack());
     let waiting = Rule::default().has_priority(tc_priority(Signal::Handover));
     add("handover", waiting.set_priority(0).queue(queue, HANDOVER_QUEUE));
-    // Policy may keep an open flow without replies although it denies new ones.
-    add("first-packets", select(Rule::default().first_request(), Signal::FirstRequest));
-    add("first-packets", select(Rule::default().first_reply(), Signal::FirstReply));
-    let translated = between_pods(Rule::default().ct_new().was_snat());
-    add("first-packets", translated.set_priority(tc_priority(Signal::SourceNat)));
+    // The name of the output interface rules out the most packets.
+    add(
+        "first-packets",
+        Rule::default().oif_prefix(BRIDGE).iif_prefix(BRIDGE).goto("first-between-pods"),
+    );
+    let unclassified = || Rule::default().default_priority();
+    for rule in [
+        // Policy may keep an open flow without replies although it denies new ones.
+        select(unclassified().first_request(), Signal::FirstRequest),
+        select(unclassified().first_reply(), Signal::FirstReply),
+        select(Rule::default().has_priority(DNS_COPY_PRIORITY).first_reply(), Signal::CopiedReply),
+        unclassified().ct_new().was_snat().set_priority(tc_priority(Signal::SourceNat)),
+    ] {
+        add("first-between-pods", rule);
+    }
 }
 
-/// Extends `rule` to match packets between pods whose tc priority is free for a signal.
-fn between_pods(rule: Rule) -> Rule {
-    rule.iif_prefix(BRIDGE).oif_prefix(BRIDGE).default_priority()
-}
-
-/// Extends `rule` to select packets between pods whose conntrack entry the agent could recreate.
+/// Extends `rule` to select packets whose conntrack entry the agent could recreate.
 fn select(rule: Rule, signal: Signal) -> Rule {
-    between_pods(rule)
-        .plain_or_dnat_connection()
+    rule.plain_or_dnat_connection()
         .unmarked_connection()
         .in_default_zone()
         .set_priority(tc_priority(signal))

@@ -458,6 +458,11 @@ impl Rule {
         self.load_immediate(REG, &[PACKET_HOST]).store_meta(NFT_META_PKTTYPE)
     }
 
+    /// Matches a frame to the broadcast MAC address.
+    pub fn broadcast(self) -> Self {
+        self.meta(NFT_META_PKTTYPE, REG).equals(REG, &[PACKET_BROADCAST])
+    }
+
     /// Matches any TCP packet except the initial SYN of a connection.
     pub fn tcp_not_syn(self) -> Self {
         const FIN_SYN_RST_ACK: u8 = TCPHDR_FIN | TCPHDR_SYN | TCPHDR_RST | TCPHDR_ACK;

@@ -60,6 +60,9 @@ signals! {
     /// On an interface without that program, qdiscs treat this unknown class (`1a80:0`) like priority
     /// 0. The other classes `1a80:*` are the signals of `FAST_PATH=first-packet`.
     LEARN_PRIORITY: u32 = 6784 << 16;
+    /// Replaces [`DNS_RESPONSE_PRIORITY`] on a datagram of which the agent only needs a copy.
+    /// `FAST_PATH=first-packet` may then forward the later responses itself, and make the copies.
+    DNS_COPY_PRIORITY: u32 = LEARN_PRIORITY + 0x70;
     /// The tc priority with which the load balancer's rules let a packet pass the egress guard: the
     /// pod's EgressIP does not cover its destination. A pod cannot set it, because its veth resets the
     /// priority.

@@ -66,6 +66,8 @@ stages! {
     TapArriving: TAP, "arriving", Filter, PRE_ROUTING, -1000;
     /// Runs before anti-spoofing, which would drop link-local sources.
     MulticastEarly: MULTICAST, "early", Filter, PRE_ROUTING, BEFORE_DEFRAG - 10;
+    /// Takes the fast path's copies of DNS responses before conntrack sees them.
+    DnsCopies: DNS, "copies", Filter, PRE_ROUTING, BEFORE_DEFRAG - 5;
     /// Takes relayed packets before the data plane sends them on.
     BalancerRelayed: BALANCER, "relayed", Filter, PRE_ROUTING, BEFORE_DEFRAG - 1;
     /// Runs before reassembly. Otherwise a pod could send fragments with another pod's address to

@@ -36,6 +36,8 @@ pub struct DnsConfig {
     pub min_ttl: Duration,
     /// Whether to learn names also for the pods that have no rule with `domainNames`.
     pub observes_all_pods: bool,
+    /// Whether `FAST_PATH=first-packet` is set.
+    pub has_first_packet_fast_path: bool,
 }
 
 #[derive(Default)]
@@ -131,6 +133,8 @@ impl DnsObserver {
                 servers: servers.collect(),
                 queued_clients: world.domain_clients(),
                 copies_other_responses,
+                has_fast_path_copies: copies_other_responses
+                    && self.config.has_first_packet_fast_path,
             };
         }
         self.intercept_error = self.interceptor.apply(self.selection.insert(selection)).err();

@@ -15,7 +15,9 @@ use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::queue::QueueExpression;
 use weft_nftables::expr::{REG, Rule};
 use weft_nftables::fib::detect_queue_expression;
-use weft_nftables::layout::signals::{DNS_LOG_GROUP, DNS_QUEUE, DNS_RESPONSE_PRIORITY};
+use weft_nftables::layout::signals::{
+    DNS_COPY_PRIORITY, DNS_LOG_GROUP, DNS_QUEUE, DNS_RESPONSE_PRIORITY,
+};
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::managed::ManagedTable;
 use weft_nftables::set::{Element, SetNames, SetSpec};
@@ -56,6 +58,8 @@ pub(super) struct ResponseSelection {
     pub queued_clients: BTreeMap<IpAddr, u32>,
     /// Whether the agent gets copies of the responses to all other local pods.
     pub copies_other_responses: bool,
+    /// Whether the fast path may make those copies.
+    pub has_fast_path_copies: bool,
 }
 
 /// Deletes the table, and returns whether it existed.
@@ -153,12 +157,20 @@ impl RuleBuilder<'_> {
             .iter()
             .map(|it| Rule::default().family(Family::of_net(it)).source(*it).goto("trusted"));
         let trusted = Family::ALL.into_iter().flat_map(|it| self.trusted_rules(it, selection));
-        vec![
+        let mut chains = vec![
             ChainSpec::at(Stage::DnsForward, forward.map(|rule| rule.goto("servers"))),
             ChainSpec::at(Stage::DnsOutput, output),
             ChainSpec::new("servers", servers),
             ChainSpec::new("trusted", trusted),
-        ]
+        ];
+        if selection.has_fast_path_copies {
+            // The bridge has no ports, so nothing else arrives on it.
+            let copy = Rule::default().broadcast().iif(BRIDGE).goto("copy");
+            chains.push(ChainSpec::at(Stage::DnsCopies, [copy]));
+            let read = [Rule::default().jump("servers"), Rule::default().verdict(NF_DROP, None)];
+            chains.push(ChainSpec::new("copy", read));
+        }
+        chains
     }
 
     fn trusted_rules(&self, family: Family, selection: &ResponseSelection) -> Vec<Rule> {
@@ -195,6 +207,10 @@ impl RuleBuilder<'_> {
                     )
                     .log(TABLE, DNS_LOG_GROUP, LOG_SNAPLEN),
             );
+        }
+        if selection.has_fast_path_copies {
+            let unqueued = load_client().not_in(&clients, REG);
+            rules.push(unqueued.l4proto(IPPROTO_UDP).set_priority(DNS_COPY_PRIORITY));
         }
         rules
     }

@@ -26,8 +26,6 @@ pub(super) struct FirstPacket {
     disabled_reason: Option<String>,
     /// Why they take it temporarily.
     backoff_reason: Option<&'static str>,
-    /// Whether all DNS queries take it.
-    excludes_dns: bool,
 }
 
 impl FirstPacket {
@@ -38,12 +36,7 @@ impl FirstPacket {
         queue: &Result<QueueExpression, String>,
     ) -> Self {
         let started = queue.clone().and_then(|_| start_maintenance(config, flows));
-        Self {
-            is_on: started.is_ok(),
-            disabled_reason: started.err(),
-            backoff_reason: None,
-            excludes_dns: config.observes_dns,
-        }
+        Self { is_on: started.is_ok(), disabled_reason: started.err(), backoff_reason: None }
     }
 
     /// Attaches the export programs, and admits new connections if they work. Call this after the
@@ -57,6 +50,9 @@ impl FirstPacket {
     ) {
         let is_retired = connections.with_admission(|it| it.is_retired);
         let bridge = observed.links.get(BRIDGE).filter(|_| !is_retired);
+        if let Some(bridge) = bridge {
+            connections.tables.iter().for_each(|table| table.set_bridge(bridge.index));
+        }
         let result = bridge.map(|bridge| export::attach(route, bridge.index, exporters));
         connections.with_admission(|it| it.is_attached = result == Some(Ok(())));
         self.disabled_reason = result
@@ -75,9 +71,6 @@ impl FirstPacket {
     pub(super) fn describe(&self) -> String {
         match self.disabled_reason.as_deref().or(self.backoff_reason) {
             Some(why) => format!("on for busy connections only ({why})"),
-            None if self.excludes_dns => {
-                "on from the first packet, except for DNS (FLOW_HISTORY is on)".to_owned()
-            }
             None if self.is_on => "on from the first packet".to_owned(),
             None => "on".to_owned(),
         }

@@ -248,6 +248,43 @@ fn flows_the_map_and_policy_check_use_each_pods_own_name() -> Result {
 
 #[test]
 #[ignore = "needs CoreDNS: make e2e"]
+fn the_flow_history_gets_the_answers_that_take_the_fast_path() -> Result {
+    let lab = Lab::start(&[("FLOW_HISTORY", "on"), ("FAST_PATH", "first-packet")])?;
+    // The DNS pod is on n2, so these answers arrive through the tunnel and from a veth.
+    for (pod, number) in [("shop/web", 1), ("shop/db", 2)] {
+        let (node, mut name) = (lab.inner.cluster.node(number), 100 * number as u32);
+        let filter = ["conntrack", "-L", "-p", "udp", "--dport", "53"];
+        wait_until(
+            &format!("a name that {pod} has resolved without conntrack"),
+            WAIT_TIMEOUT,
+            || {
+                name += 1;
+                let before = node.exec(&filter)?.lines().count();
+                let address = lab.resolve(pod, &format!("h{name}.test"))?;
+                if node.exec(&filter)?.lines().count() > before {
+                    return Ok(false);
+                }
+                let _connection = lab.connect(pod, address)?;
+                wait_for_output(
+                    node,
+                    &format!("flows --all {pod}"),
+                    0,
+                    &[&format!("h{name}.test")],
+                )?;
+                Ok(true)
+            },
+        )?;
+    }
+    // A pod with a `domainNames` rule must wait for the agent again.
+    lab.allow(NAMES)?;
+    for number in 0..100 {
+        lab.netns("shop/web").run(|| resolve_and_connect(Transport::Udp, number))??;
+    }
+    lab.ensure_no_denials()
+}
+
+#[test]
+#[ignore = "needs CoreDNS: make e2e"]
 fn policy_check_finds_a_client_that_ignores_the_ttl() -> Result {
     let lab = Lab::start(&[("FLOW_HISTORY", "on"), ("POLICY_DNS_MIN_TTL", "1s")])?;
     let file = lab.inner.cluster.directory().join("names.json");

@@ -27,14 +27,6 @@ fn status_names_a_setting_that_rules_it_out() -> Result {
 }
 
 #[test]
-fn status_says_that_the_flow_history_keeps_dns_on_the_slow_path() -> Result {
-    let builder = Cluster::builder().nodes(1).kubernetes().env("FAST_PATH", "first-packet");
-    let cluster = builder.env("FLOW_HISTORY", "on").start()?;
-    let expected = "on from the first packet, except for DNS (FLOW_HISTORY is on)";
-    wait_fast_path_status(cluster.node(1), expected)
-}
-
-#[test]
 fn connections_use_conntrack_if_a_firewall_would_prevent_their_recovery() -> Result {
     let lab = start_lab("c")?;
     let (node, to) = (lab.node(1), CLUSTER_IP.at(Family::V4)?);
