@@ -95,7 +95,6 @@ fn start_maintenance(config: &DataplaneConfig, flows: &Arc<Flows>) -> Result<(),
     // In all cases but the first, replies can arrive on a device that has no eBPF program.
     let obstacles = [
         (linux::version() < [6, 1, 0], "this kernel is older than Linux 6.1"),
-        (config.direct_routing, "DIRECT_ROUTING is on"),
         (config.encryption != EncryptionMode::Off, "ENCRYPTION is on"),
         (config.previous_cni.is_some(), "a migration is in progress"),
     ];

@@ -123,3 +123,21 @@ fn they_follow_the_gateway_and_the_firewall() -> Result {
     })
     .map(drop)
 }
+
+/// A connection to another node must be in conntrack, because its replies arrive on the uplink.
+#[test]
+fn with_direct_routing_local_connections_are_untracked_and_busy_ones_are_fast() -> Result {
+    let lab = Lab::start(&[("FAST_PATH", "first-packet"), ("DIRECT_ROUTING", "1")])?;
+    install_forward_counters(lab.node(1))?;
+    lab.serve("bc")?;
+    for transport in [Transport::Tcp, Transport::Udp] {
+        let mut connection = open_untracked(&lab, transport, CLUSTER_IP.at(Family::V4)?)?;
+        ensure!(connection.request()?.server == "b");
+    }
+    lab.put_endpoints("c")?;
+    let to = CLUSTER_IP.at(Family::V4)?;
+    wait_servers(&lab.pod('a'), to, "c")?;
+    let mut connection = connect(&lab.pod('a'), Transport::Tcp, to)?;
+    ensure!(has_conntrack_entry(lab.node(1), tuple_of(&connection)?)?);
+    wait_fast(&lab, &mut connection)
+}
