@@ -40,8 +40,8 @@ pub struct NodeFacts {
     pub mtu: u32,
     /// VXLAN port.
     pub vxlan_port: u16,
-    /// Uses plain routes instead of tunnels for on-link peers.
-    pub direct_routing: bool,
+    /// The devices and on-link prefixes whose peers get plain routes instead of tunnels.
+    pub direct_networks: Vec<(String, IpNet)>,
     /// `net.ipv4.conf.all.rp_filter`. The kernel applies the maximum of this and the device's
     /// value.
     pub rp_filter_all: u8,

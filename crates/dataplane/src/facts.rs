@@ -237,7 +237,7 @@ pub(crate) fn node_facts(
         underlay: own.iter().map(|(_, net)| *net).collect(),
         mtu: mtu.value,
         vxlan_port: config.vxlan_port,
-        direct_routing: config.direct_routing,
+        direct_networks: if config.direct_routing { own.clone() } else { Vec::new() },
         rp_filter_all: sysctl(&rp_filter_path("all")).and_then(|v| v.parse().ok()).unwrap_or(0),
         accepts_ra: ra_dependent_devices(&observed.host, device.as_deref())
             .filter(|dev| sysctl(&accept_ra_path(dev)) == Some("1"))

@@ -52,6 +52,8 @@ pub struct Routes {
 pub struct PeerIntent {
     /// Outer destination address.
     pub underlay: IpAddr,
+    /// The peer's address in the other family, to which `DIRECT_ROUTING` routes that family's blocks.
+    pub other_underlay: Option<IpAddr>,
     /// The blocks that the peer owns.
     pub blocks: Vec<IpNet>,
     /// The node that relays packets to this peer while the direct tunnel is down.

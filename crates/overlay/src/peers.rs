@@ -148,6 +148,11 @@ impl PeerCache {
         known.iter().find(|ip| ip.is_ipv6() == ipv6).copied()
     }
 
+    /// Returns the address of `node` in the family that `address` is not in.
+    pub(crate) fn address_in_other_family(&self, node: NodeId, address: IpAddr) -> Option<IpAddr> {
+        self.known.get(&node)?.iter().find(|other| other.is_ipv6() != address.is_ipv6()).copied()
+    }
+
     /// Returns the last known addresses of all peers.
     pub fn into_addresses(self) -> BTreeMap<NodeId, Vec<IpAddr>> {
         self.known

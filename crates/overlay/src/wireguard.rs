@@ -444,7 +444,12 @@ mod tests {
         let peer = |(n, ip): &(u8, &str)| {
             (
                 node(*n),
-                PeerIntent { underlay: ip.parse().unwrap(), blocks: Vec::new(), relay: None },
+                PeerIntent {
+                    underlay: ip.parse().unwrap(),
+                    other_underlay: None,
+                    blocks: Vec::new(),
+                    relay: None,
+                },
             )
         };
         Arc::new(underlay.iter().map(peer).collect())

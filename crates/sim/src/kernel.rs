@@ -161,7 +161,7 @@ fn node_facts(agent: &Agent) -> NodeFacts {
         underlay: vec![ipnet::IpNet::new(agent.mesh.ip(), 8).unwrap()],
         mtu: 1450,
         vxlan_port: 6784,
-        direct_routing: false,
+        direct_networks: Vec::new(),
         rp_filter_all: 1,
         accepts_ra: Vec::new(),
         lightweight: true,

@@ -91,7 +91,7 @@ pub(crate) fn facts(id: NodeId, underlay: IpNet) -> NodeFacts {
         underlay: vec![underlay],
         mtu: 1450,
         vxlan_port: 6784,
-        direct_routing: false,
+        direct_networks: Vec::new(),
         rp_filter_all: 0,
         accepts_ra: Vec::new(),
         lightweight: true,
@@ -105,7 +105,7 @@ fn plan_no_changes(count: u32) -> Result<()> {
     let peer = |n: u32| {
         let underlay = IpAddr::from(Ipv4Addr::from(0x0a00_0100 + n));
         let blocks = vec![net(0x0a20_0000 + (n + 2) * 64, 26)?];
-        Ok((node(n), PeerIntent { underlay, blocks, relay: None }))
+        Ok((node(n), PeerIntent { underlay, other_underlay: None, blocks, relay: None }))
     };
     let pod = |n: u32| {
         let address = IpAddr::from(Ipv4Addr::from(0x0a20_0002 + n));

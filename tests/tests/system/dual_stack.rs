@@ -35,6 +35,31 @@ fn ipv6_pods_on_ipv4_nodes() -> Result {
     verify_connectivity(UNDERLAY4, IPV6, 1450)
 }
 
+#[test]
+fn direct_routing_covers_both_families() -> Result {
+    let builder = Cluster::builder().range(BOTH).env("DIRECT_ROUTING", "1").env("NODE_IP", "");
+    let mut cluster = builder.stopped().start()?;
+    // The third node has no IPv6 address, so its IPv6 pods need the tunnel.
+    for number in [1, 2] {
+        let commands = format!(
+            "addr add fd00:99::{number}/64 dev eth0 nodad\nroute add ::/0 via fd00:99::ff\n"
+        );
+        cluster.node(number).netns().ip(&commands)?;
+    }
+    (1..=3).try_for_each(|number| cluster.node_mut(number).start())?;
+    cluster.wait_ready()?;
+    let pods = cluster.add_pods(1)?;
+    wait_all_reach(&pods, WAIT_TIMEOUT)?;
+    for (pod, devices) in [(&pods[1], ["eth0", "eth0"]), (&pods[2], ["eth0", "weft-vx"])] {
+        for address in pod.result.addresses().iter().map(ipnet::IpNet::addr) {
+            let route = cluster.node(1).exec(&["ip", "route", "get", &address.to_string()])?;
+            let device = devices[usize::from(address.is_ipv6())];
+            ensure!(route.contains(&format!("dev {device} ")), "{route}");
+        }
+    }
+    Ok(())
+}
+
 fn verify_connectivity(underlay: &str, ranges: &str, mtu: usize) -> Result {
     let cluster = Cluster::builder().underlay(underlay).range(ranges).start()?;
     let families = ranges.split(',').count();

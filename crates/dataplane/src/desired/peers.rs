@@ -47,7 +47,7 @@ pub(crate) fn add_peers<'a>(
                 continue;
             }
             let family = Family::of_net(block);
-            let mut via = select_via(peer.underlay, family, facts);
+            let mut via = select_via(peer, family, facts);
             let mut gateway = vxlan_gateway(peer.underlay, family);
             if let Via::Tunnel { dst } = via {
                 let (dev, mac) = (tunnel_device(facts.lightweight, dst), vxlan_mac(&node.0));
@@ -85,14 +85,19 @@ pub(crate) fn add_peers<'a>(
     }
 }
 
-fn select_via(underlay: IpAddr, family: Family, facts: &NodeFacts) -> Via {
-    let on_link = facts.underlay.iter().any(|own| own.contains(&underlay));
-    match &facts.device {
-        Some(dev) if facts.direct_routing && on_link && Family::of(underlay) == family => {
-            Via::Direct { dev: dev.clone(), gateway: underlay }
-        }
-        _ => Via::Tunnel { dst: underlay },
-    }
+fn select_via(peer: &PeerIntent, family: Family, facts: &NodeFacts) -> Via {
+    let device_for = |address: IpAddr| {
+        let mut networks = facts.direct_networks.iter();
+        networks
+            .find(|(_, own)| own.contains(&address) && own.addr() != address)
+            .map(|(dev, _)| dev)
+    };
+    // Separate sites may use the same private prefix, so the tunnel's address must be on-link too.
+    let other = peer.other_underlay.filter(|_| device_for(peer.underlay).is_some());
+    let gateway = [peer.underlay].into_iter().chain(other).find(|it| Family::of(*it) == family);
+    let direct = gateway
+        .and_then(|gateway| Some(Via::Direct { dev: device_for(gateway)?.clone(), gateway }));
+    direct.unwrap_or(Via::Tunnel { dst: peer.underlay })
 }
 
 const NEXTHOP_ID_BASE: u32 = 0x4000_0000;
@@ -114,4 +119,25 @@ fn nexthop_id(first: u32, nexthop: &Nexthop, taken: &BTreeMap<u32, Nexthop>) -> 
         id = NEXTHOP_ID_BASE | (id.wrapping_add(1) & 0x3fff_ffff);
     }
     id
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::pure::facts;
+
+    #[test]
+    fn the_other_family_is_routed_directly_only_on_a_shared_link() {
+        let mut facts = facts(true);
+        facts.direct_networks.push(("eth0".into(), "fd00::1/64".parse().unwrap()));
+        let is_direct = |underlay: &str, other: &str| {
+            let (underlay, other_underlay) = (underlay.parse().unwrap(), other.parse().ok());
+            let peer = PeerIntent { underlay, other_underlay, blocks: Vec::new(), relay: None };
+            matches!(select_via(&peer, Family::V6, &facts), Via::Direct { .. })
+        };
+        assert!(is_direct("192.0.2.2", "fd00::2"));
+        assert!(!is_direct("192.0.2.2", "fd01::2") && !is_direct("192.0.2.2", "none"));
+        assert!(!is_direct("198.51.100.2", "fd00::2"), "another site with the same prefix");
+        assert!(!is_direct("192.0.2.2", "fd00::1"), "this node's own address");
+    }
 }

@@ -55,6 +55,7 @@ impl Fabric {
         let peers = (1..=3_u8).filter(|m| *m != n).map(|m| {
             let peer = PeerIntent {
                 underlay: format!("192.0.2.{m}").parse().unwrap(),
+                other_underlay: None,
                 blocks: vec![format!("10.32.{m}.0/24").parse().unwrap()],
                 relay: None,
             };

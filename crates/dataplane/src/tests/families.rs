@@ -57,6 +57,7 @@ impl Pair {
         let other = 3 - n;
         let peer = PeerIntent {
             underlay: format!("{underlay}{other}").parse().unwrap(),
+            other_underlay: None,
             blocks: vec![
                 format!("10.32.{other}.0/24").parse().unwrap(),
                 format!("fd00:77::{other}:0/112").parse().unwrap(),
@@ -154,6 +155,7 @@ fn ipv4_only_pods_over_ipv6() {
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     let peer = PeerIntent {
         underlay: "fd00:99::2".parse().unwrap(),
+        other_underlay: None,
         blocks: vec!["10.32.2.0/24".parse().unwrap()],
         relay: None,
     };

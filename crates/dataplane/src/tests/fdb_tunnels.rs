@@ -32,6 +32,7 @@ fn restart_adopts_existing_tunnel_state() {
     let mut all = intent();
     let ipv6_peer = PeerIntent {
         underlay: "2001:db8::4".parse().unwrap(),
+        other_underlay: None,
         blocks: vec!["10.32.4.0/26".parse().unwrap(), "fd00:32::4:0/112".parse().unwrap()],
         relay: None,
     };
@@ -86,6 +87,7 @@ fn switching_tunnel_mode_replaces_the_devices() {
     let mut all = intent();
     let ipv6_peer = PeerIntent {
         underlay: "2001:db8::4".parse().unwrap(),
+        other_underlay: None,
         blocks: vec!["10.32.4.0/26".parse().unwrap()],
         relay: None,
     };

@@ -21,6 +21,7 @@ pub(crate) fn intent() -> Intent {
     let peer = |n: u8| {
         let peer = PeerIntent {
             underlay: format!("192.0.2.{n}").parse().unwrap(),
+            other_underlay: None,
             blocks: vec![
                 format!("10.32.{n}.0/26").parse().unwrap(),
                 format!("fd00:32::{n}:0/112").parse().unwrap(),
@@ -414,6 +415,7 @@ fn scale() {
             id[..4].copy_from_slice(&n.to_be_bytes());
             let peer = PeerIntent {
                 underlay: std::net::Ipv4Addr::from(0xc612_0001 + n).into(),
+                other_underlay: None,
                 blocks: vec![
                     format!("{}/26", std::net::Ipv4Addr::from(0x0a21_0000 + n * 64))
                         .parse()

@@ -46,7 +46,12 @@ fn valid_peer(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
         0..4 => v4_block(number * 4 + n, 26),
         n => v6_block(number * 4 + n - 4),
     };
-    PeerIntent { underlay, blocks: blocks.iter().map(block).collect(), relay: None }
+    PeerIntent {
+        underlay,
+        other_underlay: None,
+        blocks: blocks.iter().map(block).collect(),
+        relay: None,
+    }
 }
 
 /// Returns a peer that may conflict with another peer or a pod, or claim a block outside the range.
@@ -67,7 +72,12 @@ fn conflicting_peer(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
         6 => "10.32.1.7/26".parse().unwrap(),
         n => v6_block(*n),
     };
-    PeerIntent { underlay, blocks: blocks.iter().map(block).collect(), relay: None }
+    PeerIntent {
+        underlay,
+        other_underlay: None,
+        blocks: blocks.iter().map(block).collect(),
+        relay: None,
+    }
 }
 
 /// The peer's number, whether it may conflict, and its address and blocks, or `None` to remove it.
@@ -211,6 +221,7 @@ fn incremental_updates_match_a_fresh_start_in_the_kernel() {
     let config = || DataplaneConfig::new("n1", NodeId([1; 16]));
     let peer = |underlay: &str, blocks: &[&str]| PeerIntent {
         underlay: underlay.parse().unwrap(),
+        other_underlay: None,
         blocks: blocks.iter().map(|block| block.parse().unwrap()).collect(),
         relay: None,
     };

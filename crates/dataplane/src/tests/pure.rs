@@ -33,7 +33,9 @@ pub(crate) fn facts(direct: bool) -> NodeFacts {
         underlay: vec!["192.0.2.1/24".parse().unwrap()],
         mtu: 1450,
         vxlan_port: 6784,
-        direct_routing: direct,
+        direct_networks: Vec::from_iter(
+            direct.then(|| ("eth0".into(), "192.0.2.1/24".parse().unwrap())),
+        ),
         rp_filter_all: 1,
         accepts_ra: vec!["eth0".into()],
         lightweight: true,
@@ -65,6 +67,7 @@ prop_compose! {
                     50.. => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()).into(),
                     _ => Ipv4Addr::new(192, 0, 2, host).into(),
                 },
+                other_underlay: None,
                 blocks: blocks.into_iter().map(net).collect(), relay: None })).collect::<BTreeMap<_, _>>().into(),
             pods: pods.into_iter().map(|(id, n)| (
                 AttachmentKey { container_id: format!("c{id}"), ifname: "eth0".into() },
@@ -207,6 +210,7 @@ proptest! {
 fn peer_cannot_claim_blocks_outside_the_pod_cidr() {
     let peer = PeerIntent {
         underlay: "192.0.2.7".parse().unwrap(),
+        other_underlay: None,
         blocks: vec!["0.0.0.0/0".parse().unwrap(), "192.0.2.0/24".parse().unwrap()],
         relay: None,
     };
@@ -437,6 +441,7 @@ fn the_tunnel_has_the_nodes_address_of_each_family() {
 fn device_keeps_its_neighbors_when_the_mtu_changes() {
     let peer = PeerIntent {
         underlay: "192.0.2.7".parse().unwrap(),
+        other_underlay: None,
         blocks: vec!["10.32.2.0/26".parse().unwrap()],
         relay: None,
     };

@@ -147,8 +147,12 @@ mod tests {
 
     #[test]
     fn a_relay_without_an_address_is_not_applied() {
-        let peer =
-            |n| PeerIntent { underlay: [192, 0, 2, n].into(), blocks: Vec::new(), relay: None };
+        let peer = |n| PeerIntent {
+            underlay: [192, 0, 2, n].into(),
+            other_underlay: None,
+            blocks: Vec::new(),
+            relay: None,
+        };
         let mut peers: BTreeMap<_, _> = (2..5).map(|n| (node(n), peer(n))).collect();
         let mut detours = Detours::default();
         detours.update(&relays(&[(2, 3), (4, 9)]), 0);

@@ -55,7 +55,8 @@ pub fn peers(
         match peer_cache.address(*owner, own) {
             Some(underlay) => {
                 let blocks = owned.iter().map(|(_, prefix)| *prefix).collect();
-                peers.push((*owner, PeerIntent { underlay, blocks, relay: None }));
+                let other_underlay = peer_cache.address_in_other_family(*owner, underlay);
+                peers.push((*owner, PeerIntent { underlay, other_underlay, blocks, relay: None }));
             }
             None => unknown.push(*owner),
         }

@@ -70,6 +70,7 @@ mod tests {
         let node = |n: &u8| NodeId([*n; 16]);
         let intent = |n: &u8| PeerIntent {
             underlay: [192, 0, 2, *n].into(),
+            other_underlay: None,
             blocks: vec![format!("10.32.{n}.0/24").parse().unwrap()],
             relay: None,
         };
@@ -96,8 +97,12 @@ mod tests {
         let (mut wait, now) = (TunnelWait::default(), Instant::now());
         let peer = NodeId([1; 16]);
         let relay = Relay { node: NodeId([2; 16]), underlay: [192, 0, 2, 2].into() };
-        let intent =
-            PeerIntent { underlay: [192, 0, 2, 1].into(), blocks: vec![], relay: Some(relay) };
+        let intent = PeerIntent {
+            underlay: [192, 0, 2, 1].into(),
+            other_underlay: None,
+            blocks: vec![],
+            relay: Some(relay),
+        };
         let peers = BTreeMap::from([(peer, intent)]);
         assert!(!wait.update(&peers, &[peer].into(), now) && wait.is_waiting());
         assert!(wait.update(&peers, &[relay.node].into(), now) && !wait.is_waiting());

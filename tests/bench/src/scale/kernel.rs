@@ -82,7 +82,10 @@ fn peer(number: usize) -> Result<(NodeId, PeerIntent)> {
     id[4..8].copy_from_slice(&n.to_be_bytes());
     let block = Ipv4Net::new(Ipv4Addr::from(0x0a20_0040 + n * 64), 26)?;
     let underlay = IpAddr::V4(Ipv4Addr::from(0xac10_0002 + n));
-    Ok((NodeId(id), PeerIntent { underlay, blocks: vec![IpNet::V4(block)], relay: None }))
+    Ok((
+        NodeId(id),
+        PeerIntent { underlay, other_underlay: None, blocks: vec![IpNet::V4(block)], relay: None },
+    ))
 }
 
 fn intent(peers: usize) -> Result<Intent> {
