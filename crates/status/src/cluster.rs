@@ -1,8 +1,9 @@
 //! The output of `agent status --all`: one line per node, least healthy first.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use weft_host::text::{pluralize, sanitize};
+use weft_host::text::{join_first, pluralize, sanitize};
 use weft_proto::api::{ClusterStatus, Health, NodeSummary};
 
 use crate::View;
@@ -14,6 +15,9 @@ use crate::text::format_duration;
 const SILENT: &str = "silent";
 /// The state of a node whose kernel does not respond either.
 const UNREACHABLE: &str = "unreachable";
+/// The state of the fast path with `FAST_PATH=off`.
+const FAST_PATH_DISABLED: &str = "off: by FAST_PATH";
+const MAX_LISTED_NODES: usize = 5;
 
 /// Renders the output of `agent status --all`. On a terminal, rows are truncated to its width, so
 /// that each node takes one line.
@@ -30,11 +34,28 @@ pub fn render(cluster: &ClusterStatus, view: View) -> String {
         };
         let _ = writeln!(text, "{line}");
     }
+    text.push_str(&inactive_fast_paths(cluster));
     if cluster.health != Health::Ok {
         text.push_str(
             "\nFor the details and hints of one node, run `agent status` on it, or from a \
              workstation:\n  kubectl weft --node NODE status\n",
         );
+    }
+    text
+}
+
+/// Returns one line for each reason why a fast path is off although it is enabled.
+fn inactive_fast_paths(cluster: &ClusterStatus) -> String {
+    let mut names_by_state = BTreeMap::<_, Vec<_>>::new();
+    for node in &cluster.nodes {
+        if node.fast_path.starts_with("off") && node.fast_path != FAST_PATH_DISABLED {
+            names_by_state.entry(&node.fast_path).or_default().push(sanitize(&node.name));
+        }
+    }
+    let mut text = String::new();
+    for (state, names) in names_by_state {
+        let names = join_first(names.iter(), MAX_LISTED_NODES);
+        let _ = write!(text, "\nOn {names}, the fast path is {}.\n", sanitize(state));
     }
     text
 }
@@ -112,6 +133,7 @@ mod tests {
             version: "0.2.0".into(),
             uptime_s: 90,
             pods: 3,
+            fast_path: "on".into(),
             conditions,
         }
     }
@@ -133,6 +155,21 @@ mod tests {
         };
         let nodes = vec![down(Health::Broken, false), down(Health::Degraded, true), detour("n3")];
         assert_eq!(headline(nodes), "BROKEN  2 of 3 nodes: 1 unreachable, 1 silent\n\n");
+    }
+
+    #[test]
+    fn a_fast_path_that_is_off_against_the_settings_is_shown() {
+        let waiting = "off until the runtime next calls the plugin";
+        let nodes = [("n1", waiting), ("n2", "on"), ("n3", FAST_PATH_DISABLED), ("n4", waiting)]
+            .map(|(name, state)| NodeSummary {
+                fast_path: state.into(),
+                ..node(name, Health::Ok, vec![])
+            });
+        let text = render(&ClusterStatus::new(nodes.into()), View::default());
+        assert!(
+            text.ends_with(&format!("0.2.0\n\nOn n1, n4, the fast path is {waiting}.\n")),
+            "{text}"
+        );
     }
 
     #[test]

@@ -34,6 +34,9 @@ pub struct NodeSummary {
     /// Number of pods with an interface on the node.
     #[serde(default)]
     pub pods: usize,
+    /// The state of the node's fast path, as `agent status` shows it. Empty if it is unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub fast_path: String,
     /// The node's conditions, worst first, at most 20.
     #[serde(default)]
     pub conditions: Vec<Condition>,
@@ -52,6 +55,7 @@ impl From<Status> for NodeSummary {
             version: status.node.version,
             uptime_s: status.node.uptime_s,
             pods: status.dataplane.pods,
+            fast_path: status.dataplane.fast_path,
             conditions,
         }
     }

@@ -497,6 +497,8 @@ fn for_an_agent_without_the_right_capability_the_plugin_loads_the_programs() -> 
         if restart {
             cluster.node_mut(1).restart()?;
             wait_fast_path_status(cluster.node(1), WAITING_STATUS)?;
+            let line = format!("On n1, the fast path is {WAITING_STATUS}.");
+            crate::diagnose::wait_for_output(cluster.node(1), "status --all", 0, &[&line])?;
             let packets = slow_packets_per_200_echoes(cluster.node(1), &streams)?;
             ensure!(
                 packets >= 390,
