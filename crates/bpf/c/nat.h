@@ -3,43 +3,44 @@
 
 #include "packet.h"
 
-// Returns what replacing an address adds to a checksum (RFC 1624).
-static __always_inline __u32 checksum_difference(const __be32 *from, const __be32 *to)
+// The source port and the destination port, as in a TCP or UDP header.
+union ports {
+    __be16 each[2];
+    __be32 both;
+};
+
+// A change to the ports of a packet, and to one or both of its addresses.
+struct translation {
+    bool is_udp;
+    union ports from_ports;
+    union ports to_ports;
+    // The frame offset and the constant length of the addresses that may change.
+    __u32 addrs_offset;
+    __u32 addrs_len;
+    const __be32 *from_addrs;
+    const __be32 *to_addrs;
+};
+
+// Returns what replacing the addresses adds to a checksum (RFC 1624).
+static __always_inline __u32 checksum_difference(const struct translation *nat)
 {
     __u64 sum = 0;
 
 #pragma unroll
-    for (int i = 0; i < ADDR_WORDS; i++)
-        sum += (__u64)~from[i] + to[i];
+    for (size_t i = 0; i < nat->addrs_len / 4; i++)
+        sum += (__u64)~nat->from_addrs[i] + nat->to_addrs[i];
     sum = (sum & 0xffffffff) + (sum >> 32);
     return sum + (sum >> 32);
 }
 
-// The change to the source or to the destination of a packet.
-struct translation {
-    bool is_source;
-    bool is_udp;
-    __be16 from_port;
-    __be16 to_port;
-    const __be32 *from_addr;
-    const __be32 *to_addr;
-};
-
 // Returns false if the kernel is out of memory. Invalidates all pointers into the packet.
-static __always_inline bool translate(struct __sk_buff *skb, struct translation nat)
+static __always_inline bool translate(struct __sk_buff *skb, const struct translation *nat)
 {
-    const size_t addr_len = ADDR_WORDS * sizeof(__be32);
-
-    if (nat.from_port == nat.to_port && equal32(nat.from_addr, nat.to_addr, addr_len))
-        return true;
-    __u32 addr =
-        nat.is_source ? offsetof(struct frame, ip.saddr) : offsetof(struct frame, ip.daddr);
-    __u32 port =
-        nat.is_source ? offsetof(struct frame, udp.source) : offsetof(struct frame, udp.dest);
     __u32 check =
-        nat.is_udp ? offsetof(struct frame, udp.check) : offsetof(struct frame, tcp.check);
-    __u64 flags = nat.is_udp ? BPF_F_MARK_MANGLED_0 : 0;
-    __u32 difference = checksum_difference(nat.from_addr, nat.to_addr);
+        nat->is_udp ? offsetof(struct frame, udp.check) : offsetof(struct frame, tcp.check);
+    __u64 flags = nat->is_udp ? BPF_F_MARK_MANGLED_0 : 0;
+    __u32 difference = checksum_difference(nat);
+    __be32 ports = nat->to_ports.both;
 
     // The first call makes the headers writable, so the others cannot fail.
     if (bpf_l4_csum_replace(skb, check, 0, difference, flags | BPF_F_PSEUDO_HDR))
@@ -48,12 +49,11 @@ static __always_inline bool translate(struct __sk_buff *skb, struct translation 
     bpf_l3_csum_replace(skb, offsetof(struct frame, ip.check), 0, difference, 0);
 #endif
     // See rewrite_headers() for why only IPv6 needs the flag.
-    bpf_skb_store_bytes(skb, addr, nat.to_addr, addr_len, IPV6 ? BPF_F_RECOMPUTE_CSUM : 0);
-    if (nat.from_port != nat.to_port) {
-        __be16 to_port = nat.to_port;
-
-        bpf_l4_csum_replace(skb, check, nat.from_port, to_port, flags | sizeof(to_port));
-        bpf_skb_store_bytes(skb, port, &to_port, sizeof(to_port), 0);
+    bpf_skb_store_bytes(skb, nat->addrs_offset, nat->to_addrs, nat->addrs_len,
+                        IPV6 ? BPF_F_RECOMPUTE_CSUM : 0);
+    if (nat->from_ports.both != ports) {
+        bpf_l4_csum_replace(skb, check, nat->from_ports.both, ports, flags | sizeof(ports));
+        bpf_skb_store_bytes(skb, L4_OFFSET, &ports, sizeof(ports), 0);
     }
     return true;
 }
@@ -63,19 +63,15 @@ static __always_inline bool translate(struct __sk_buff *skb, struct translation 
 static __always_inline bool translate_flow(struct __sk_buff *skb, const struct flow *flow)
 {
     const struct tuple *from = &flow->key, *to = &flow->egress;
-    const struct translation source = {
-        .is_source = true,
-        .from_port = from->sport,
-        .to_port = to->sport,
-        .from_addr = from->saddr,
-        .to_addr = to->saddr,
-    };
-    const struct translation destination = {
-        .from_port = from->dport,
-        .to_port = to->dport,
-        .from_addr = from->daddr,
-        .to_addr = to->daddr,
+    const struct translation nat = {
+        .from_ports.both = load32(&from->sport),
+        .to_ports.both = load32(&to->sport),
+        .addrs_offset = offsetof(struct frame, ip.saddr),
+        .addrs_len = offsetof(struct tuple, sport),
+        .from_addrs = (const __be32 *)from,
+        .to_addrs = (const __be32 *)to,
     };
 
-    return translate(skb, source) && translate(skb, destination);
+    return (nat.from_ports.both == nat.to_ports.both && equal64(from, to, nat.addrs_len)) ||
+           translate(skb, &nat);
 }

@@ -92,6 +92,8 @@ impl Bundle {
         device: u32,
         hook: TcxHook,
     ) {
+        // With line info, the default bundle would exceed what the plugins of earlier releases read.
+        let program = &ProgramSpec { line_info: &[], ..*program };
         let program = self.add_code(PART_PROGRAM | PART_OPTIONAL, name, program);
         let fields = [program, device, hook as u32].map(u32::to_ne_bytes);
         self.add(PART_LINK | PART_OPTIONAL, fields.as_flattened());

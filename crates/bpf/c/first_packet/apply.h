@@ -84,14 +84,18 @@ static __always_inline bool apply_nat(struct __sk_buff *skb, const struct plan *
 {
     bool is_reply = plan->direction == REPLY;
     const struct socket_address *from = is_reply ? &plan->source : &plan->destination;
+    const struct socket_address *to = &plan->translated;
     const struct translation nat = {
-        .is_source = is_reply,
         .is_udp = plan->source.protocol == IPPROTO_UDP,
-        .from_port = from->port,
-        .to_port = plan->translated.port,
-        .from_addr = from->addr,
-        .to_addr = plan->translated.addr,
+        .from_ports.each = {plan->source.port, plan->destination.port},
+        .to_ports.each = {is_reply ? to->port : plan->source.port,
+                          is_reply ? plan->destination.port : to->port},
+        .addrs_offset =
+            is_reply ? offsetof(struct frame, ip.saddr) : offsetof(struct frame, ip.daddr),
+        .addrs_len = sizeof(to->addr),
+        .from_addrs = from->addr,
+        .to_addrs = to->addr,
     };
 
-    return translate(skb, nat);
+    return is_same_address(from, to) || translate(skb, &nat);
 }
