@@ -12,7 +12,7 @@ use weft_tests::baseline::{self, Better, Figure, Figures};
 use weft_tests::ratios;
 
 /// Benchmarks that write ratios.
-const RATIO_BENCHMARKS: [&str; 2] = ["attach", "datapath"];
+const RATIO_BENCHMARKS: [&str; 3] = ["attach", "datapath", "paths"];
 /// Counts do not depend on load and depend only slightly on the compiler version. They do depend on
 /// compiler options, so renew the baseline after changing the release profile.
 const COUNT_SLACK: f64 = 0.05;
@@ -55,7 +55,7 @@ fn counts(name: &str, count: u64) -> Result<[f64; 2]> {
 
 fn load_ratios(bench: &str, out: &mut Figures) -> Result<()> {
     let path = ratios::path(bench);
-    let hint = || format!("{}: run `bench {bench}` first", path.display());
+    let hint = || format!("{}: not found; run make bench-check", path.display());
     let json: Value = serde_json::from_str(&std::fs::read_to_string(&path).with_context(hint)?)?;
     for ratio in json["ratios"].as_array().with_context(hint)? {
         let name = ratio["name"].as_str().context("a ratio has no name")?;

@@ -80,9 +80,25 @@ impl Load {
     }
 }
 
+/// Measures each of `count` setups once per round, and returns the figures of each setup. A different
+/// setup goes first in each round.
+pub(crate) fn in_rotation(
+    count: usize,
+    rounds: usize,
+    mut measure: impl FnMut(usize) -> Result<f64>,
+) -> Result<Vec<Vec<f64>>> {
+    let mut figures = vec![Vec::new(); count];
+    for round in 0..rounds {
+        for setup in (0..count).map(|turn| (turn + round) % count) {
+            figures[setup].push(measure(setup)?);
+        }
+    }
+    Ok(figures)
+}
+
 /// Sets the socket options. All setups use the same congestion control, regardless of the machine's
 /// default.
-fn configure_stream(stream: &TcpStream) -> Result<()> {
+pub(super) fn configure_stream(stream: &TcpStream) -> Result<()> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;

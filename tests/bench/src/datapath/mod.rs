@@ -2,17 +2,19 @@
 //! path, the bare underlay, a flannel-style bridge with VXLAN, and Calico-style routed veths with
 //! VXLAN. The last two run both with masquerading (and therefore conntrack), as in real clusters,
 //! and without it. `ROUNDS` sets the number of rounds, 21 by default. The argument `setups` runs only
-//! that comparison, and `new` only that of [`new_connections`].
+//! that comparison, `paths` only that of [`paths`], and `new` only that of [`new_connections`].
 
+pub(crate) mod clusters;
 pub(crate) mod load;
 mod new_connections;
+mod paths;
 pub(crate) mod setups;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use weft_tests::ratios::{self, Ratio, Threshold};
 
-use self::load::{Load, Server};
+use self::load::{Load, Server, in_rotation};
 use self::setups::{Egress, Path, Setup, UNDERLAY};
 
 /// Minimum, median and maximum.
@@ -38,18 +40,27 @@ struct Line {
     columns: Vec<Column>,
 }
 
-pub(crate) fn run(arguments: &[String]) -> Result<()> {
+/// Returns the value of `ROUNDS`, or `default`.
+pub(crate) fn rounds(default: usize) -> Result<usize> {
     let rounds = match std::env::var("ROUNDS") {
         Ok(text) => text.parse().with_context(|| format!("ROUNDS={text}: not a number"))?,
-        Err(_) => 21,
+        Err(_) => default,
     };
     ensure!(rounds > 0, "ROUNDS must be at least 1");
-    match arguments {
-        [] => compare_setups(rounds).and_then(|()| new_connections::run(rounds)),
-        [part] if part == "setups" => compare_setups(rounds),
-        [part] if part == "new" => new_connections::run(rounds),
-        _ => bail!("usage: bench datapath [setups|new]"),
+    Ok(rounds)
+}
+
+pub(crate) fn run(arguments: &[String]) -> Result<()> {
+    type Part = (&'static str, fn(usize) -> Result<()>);
+    let parts: [Part; 3] =
+        [("setups", compare_setups), ("paths", paths::run), ("new", new_connections::run)];
+    if arguments.iter().any(|argument| parts.iter().all(|(name, _)| name != argument)) {
+        bail!("usage: bench datapath [setups|paths|new]...");
     }
+    let is_selected =
+        |(name, _): &Part| arguments.is_empty() || arguments.iter().any(|it| it == name);
+    let rounds = rounds(21)?;
+    parts.into_iter().filter(is_selected).try_for_each(|(_, run)| run(rounds))
 }
 
 fn compare_setups(rounds: usize) -> Result<()> {
@@ -90,18 +101,11 @@ fn measure(
     paths: &[(&'static str, &Path)],
     rounds: usize,
 ) -> Result<Line> {
-    let mut figures = vec![Vec::new(); paths.len()];
     for (_, path) in paths {
         // Warm up neighbor entries, routes and caches.
         load.run(path)?;
     }
-    for round in 0..rounds {
-        for turn in 0..paths.len() {
-            // Rotate which setup goes first in each round.
-            let which = (turn + round) % paths.len();
-            figures[which].push(load.run(paths[which].1)?);
-        }
-    }
+    let figures = in_rotation(paths.len(), rounds, |setup| load.run(paths[setup].1))?;
     let speedup =
         |(own, other): (&f64, &f64)| if load.is_rate() { own / other } else { other / own };
     let columns = paths

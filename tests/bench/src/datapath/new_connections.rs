@@ -2,8 +2,6 @@
 //! through a Service, and with a network policy. The reference has one DNAT rule per Service and no
 //! policy, so it is a lower bound for any plugin that uses conntrack.
 
-use std::net::IpAddr;
-
 use anyhow::{Context, Result};
 use serde_json::json;
 use weft_lab::netns::Netns;
@@ -13,6 +11,7 @@ use weft_tests::ratios::{self, Ratio, Threshold};
 use weft_tests::services::{endpoint, proxy_status, service, slice};
 use weft_tests::{WAIT_TIMEOUT, wait_until};
 
+use super::clusters::cluster_ip;
 use super::load::{Load, PORT, Server};
 use super::setups::{self, Egress, Path};
 use super::{Line, measure};
@@ -24,10 +23,6 @@ const NAMESPACE: &str = "bench";
 /// For the server on each node: the name of the placement, and the goal for new TCP connections.
 const PLACEMENTS: [(&str, f64); 2] = [("one node", 1.15), ("two nodes", 1.35)];
 const UDP_GOAL: f64 = 1.15;
-
-fn cluster_ip(placement: usize) -> IpAddr {
-    [10, 96, 0, 10 + placement as u8].into()
-}
 
 /// Starts a cluster with a client, a server and a Service for each placement.
 fn start_weft(mode: &str) -> Result<(PolicyLab, [Path; 2])> {
