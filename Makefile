@@ -15,7 +15,8 @@
 #   make bench                    run bench-attach, then bench-datapath
 #   make bench-attach             CNI ADD and DEL latency, compared with the bare kernel operations
 #                                 and the reference plugins
-#   make bench-datapath           pod-to-pod traffic, compared with other ways to connect two nodes
+#   make bench-datapath           pod and Service traffic, compared with other ways to connect two nodes
+#   make bench-apps               Redis, PostgreSQL and nginx behind Services, compared with plain routes
 #   make bench-detach             CNI DEL of a pod that has had traffic, with and without an API server
 #   make bench-check [RENEW=1]    check for performance regressions against the baseline
 #   make bench-compare FROM=v0.1.0   CNI ADD and pod-to-pod traffic, compared with that version
@@ -309,10 +310,11 @@ bench-services: kubernetes
 
 bench-%:
 	@bash tests/setup.sh $(if $(filter check,$*),bench,test)
+	$(if $(filter apps,$*),@bash tests/setup.sh apps)
 	@$(MAKE) --no-print-directory build
 	$(if $(filter $(AS_SHIPPED),$*),@IMAGE_PROFILE=dist $(MAKE) --no-print-directory image)
 	$(if $(filter check,$*),$(SUDO) $(BIN)/bench attach)
-	$(if $(filter check,$*),$(SUDO) env ROUNDS="$(or $(ROUNDS),9)" $(BIN)/bench datapath setups)
+	$(if $(filter check,$*),$(SUDO) env ROUNDS="$(or $(ROUNDS),9)" $(BIN)/bench datapath setups paths)
 	$(if $(filter policy,$*),$(BIN)/bench compile)
 	$(SUDO) env RENEW="$(RENEW)" $(BIN)/bench $(patsubst policy,packets,$*) $(ARGS)
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the missing packages (Debian, Ubuntu) that the lab and the tests need.
 # Never prompts, and does nothing if no package is missing.
-# usage: setup.sh build|lab|test|bench|bpf|fuzz|push|release|scripts|vm|vm-arm64
+# usage: setup.sh build|lab|test|apps|bench|bpf|fuzz|push|release|scripts|vm|vm-arm64
 #        setup.sh aarch64|x86_64   to cross-compile for that architecture
 set -euo pipefail
 purpose=${1:-test}
@@ -46,6 +46,12 @@ if [ "$purpose" = test ] || [ "$purpose" = bench ]; then
     [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
 fi
 [ "$purpose" != bench ] || need valgrind valgrind
+if [ "$purpose" = apps ]; then
+    need redis-server redis-server redis-benchmark
+    need nginx-light nginx
+    need wrk wrk
+    compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
+fi
 if [ "$purpose" = bpf ]; then
     need clang-19 clang-19
     need clang-format-19 clang-format-19
@@ -58,12 +64,9 @@ if [ "$purpose" = test ] || [ "$purpose" = scripts ]; then
     # For tests/pypi. Debian ships venv support in a separate package.
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     need shellcheck shellcheck
-    need git git
 fi
-if [ "$purpose" = test ] || [ "$purpose" = release ]; then
-    need dpkg dpkg-deb
-    need git git
-fi
+case $purpose in test | release) need dpkg dpkg-deb ;; esac
+case $purpose in test | release | scripts) need git git ;; esac
 if [ "$purpose" = test ]; then
     need procps sysctl
     need conntrack conntrack
@@ -136,7 +139,8 @@ if [ -d /run/systemd/system ]; then
     for package in "${missing[@]}"; do
         case $package in
         bird2) "${root[@]}" systemctl disable --now bird ;;
-        frr) "${root[@]}" systemctl disable --now frr ;;
+        frr | postgresql | redis-server) "${root[@]}" systemctl disable --now "$package" ;;
+        nginx-light) "${root[@]}" systemctl disable --now nginx ;;
         avahi-daemon) "${root[@]}" systemctl disable --now avahi-daemon.{socket,service} ;;
         esac
     done

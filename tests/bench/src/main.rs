@@ -5,6 +5,7 @@
 //! informational only.
 
 mod allocations;
+mod apps;
 mod attach;
 mod check;
 mod compare;
@@ -23,11 +24,12 @@ use anyhow::{Result, bail};
 const USAGE: &str =
     "\
 usage: bench BENCHMARK [ARGUMENT]...
+  apps                            Redis, PostgreSQL and nginx behind Services, compared with plain routes
   attach                          ADD and DEL latency, compared with raw netlink and the reference plugins
   check                           compare `attach`, `datapath` and hot path results with the baseline
   compare                         ADD, latency and throughput, compared with an earlier version
   compile [PODS] [POLICIES]       time and memory of the policy compiler
-  datapath [setups|new]           pod-to-pod latency and throughput, compared with other network setups
+  datapath [setups|paths|new]...  latency, throughput and CPU time of traffic, compared with other network setups
   detach                          DEL of a pod that has had traffic, with and without an API server
   hot-path NAME COUNT             run a pure hot path COUNT times, for `check`
   meshes COUNT                    run COUNT meshes with real QUIC in this process, for `scale quic`
@@ -45,6 +47,7 @@ fn main() -> Result<ExitCode> {
     let name = arguments.next();
     let rest: Vec<String> = arguments.collect();
     match name.as_deref() {
+        Some("apps") => apps::run(),
         Some("attach") => attach::run(),
         Some("check") => return check::run(),
         Some("compare") => compare::run(),
