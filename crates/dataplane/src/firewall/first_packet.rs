@@ -4,7 +4,6 @@
 use weft_bpf::connections::Signal;
 use weft_nftables::expr::Rule;
 use weft_nftables::expr::queue::QueueExpression;
-use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::{DNS_COPY_PRIORITY, HANDOVER_QUEUE, LEARN_PRIORITY};
 use weft_proto::names::BRIDGE;
 
@@ -13,17 +12,17 @@ use super::spec::AddRule;
 /// The tc priority of a packet that opens a connection whose path the fast path may learn.
 pub const FIRST_REQUEST_PRIORITY: u32 = tc_priority(Signal::FirstRequest);
 
-pub(super) const STAGES: [Stage; 2] = [Stage::Handover, Stage::FirstPackets];
-
 pub(crate) const fn tc_priority(signal: Signal) -> u32 {
     LEARN_PRIORITY + signal as u32
 }
 
+/// Adds the rules. Only other rules that queue packets may follow in `guard`.
 pub(super) fn add_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
     // Otherwise `agent flows` would show the agent's requests to the export program.
     add("local", Rule::default().has_priority(tc_priority(Signal::Export)).notrack());
+    // It is enough to queue the first fragment of a packet, because reassembly waits for it.
     let waiting = Rule::default().has_priority(tc_priority(Signal::Handover));
-    add("handover", waiting.set_priority(0).queue(queue, HANDOVER_QUEUE));
+    add("guard", waiting.set_priority(0).queue(queue, HANDOVER_QUEUE));
     // The name of the output interface rules out the most packets.
     add(
         "first-packets",

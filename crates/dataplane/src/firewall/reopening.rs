@@ -43,11 +43,12 @@ pub(super) fn add_rules(chain: &'static str, add: &mut AddRule<'_>) {
 /// Adds the rules that queue a SYN before conntrack sees it. They must be the last ones in `guard`,
 /// because a queued packet continues with the next base chain. Without an agent, the SYN passes.
 pub(super) fn add_queue_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
+    add("guard", Rule::default().initial_syn().l4proto(IPPROTO_TCP).goto("syn"));
     for (family, set) in Family::ALL.into_iter().zip(SETS.specs) {
-        let syn = Rule::default().initial_syn().family(family).l4proto(IPPROTO_TCP);
+        let syn = Rule::default().family(family).l4proto(IPPROTO_TCP);
         let reopening = syn.load_endpoints(family).lookup(set.name, REG, None);
         // `nft list` needs the key of each expression to be loaded for it.
         let forgotten = reopening.load_endpoints(family).delete_from_set(set.name, REG, None);
-        add("guard", forgotten.queue_or_accept(queue, HANDOVER_QUEUE));
+        add("syn", forgotten.queue_or_accept(queue, HANDOVER_QUEUE));
     }
 }

@@ -79,7 +79,7 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
         stages.extend(HOST_PORT_STAGES);
     }
     if params.config.fast_path_scope.first_packet {
-        stages.extend(first_packet::STAGES);
+        stages.push(Stage::FirstPackets);
     }
     let mut chains = params.guard.chains();
     chains.extend(stages.into_iter().map(|stage| ChainSpec::at(stage, [])));
@@ -117,10 +117,10 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     }
     add_filter_rules(params, add);
     if let Some(queue) = params.config.fast_path_scope.queue {
-        reopening::add_queue_rules(queue, add);
         if params.config.fast_path_scope.first_packet {
             first_packet::add_rules(queue, add);
         }
+        reopening::add_queue_rules(queue, add);
     }
     if host_ports {
         add_host_port_rules(params.node_addresses, params.overlay, add);

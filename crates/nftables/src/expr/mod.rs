@@ -292,6 +292,11 @@ impl Rule {
         self.load_network(4, 4).mask(REG, &IP_MF_OR_OFFSET).equals(REG, &[0; 4])
     }
 
+    /// Matches a source port. The rule must also match the protocol.
+    pub fn sport(self, port: u16) -> Self {
+        self.load_transport(0, 2).equals(REG, &port.to_be_bytes())
+    }
+
     /// Matches a source port of at least `first`. The rule must also match the protocol.
     pub fn min_sport(self, first: u16) -> Self {
         self.load_transport(0, 2).compare(REG, NFT_CMP_GTE, &first.to_be_bytes())

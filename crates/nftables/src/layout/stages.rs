@@ -75,8 +75,6 @@ stages! {
     AntiSpoofing: NFT_TABLE, "guard", Filter, PRE_ROUTING, BEFORE_DEFRAG;
     /// Runs after reassembly.
     MulticastLate: MULTICAST, "late", Filter, PRE_ROUTING, RAW - 90;
-    /// Runs after reassembly, and before other software's raw rules and conntrack.
-    Handover: NFT_TABLE, "handover", Filter, PRE_ROUTING, RAW - 50;
     /// Runs before DNAT.
     LoopbackGuard: SERVICES, "loopback-guard", Filter, PRE_ROUTING, RAW;
     /// Runs directly after conntrack.

@@ -131,26 +131,19 @@ struct RuleBuilder<'a> {
 
 impl RuleBuilder<'_> {
     fn chains(&self, selection: &ResponseSelection) -> Vec<ChainSpec> {
-        let from_dns_port = || {
-            Rule::default()
-                .max_sport(DNS_PORT)
-                .min_sport(DNS_PORT)
-                .oif_prefix(BRIDGE)
-                .not_oif(VXLAN)
-        };
+        let from_dns_port = || Rule::default().sport(DNS_PORT);
         // A Service may have another target port, such as that of an unprivileged CoreDNS.
         let to_dns_service = || {
-            [IPPROTO_UDP, IPPROTO_TCP].into_iter().map(|protocol| {
-                let query = Rule::default().l4proto(protocol).original_dport(DNS_PORT);
-                query.in_direction(true).oif_prefix(BRIDGE).not_oif(VXLAN)
-            })
+            [IPPROTO_UDP, IPPROTO_TCP]
+                .map(|it| Rule::default().l4proto(it).original_dport(DNS_PORT).in_direction(true))
         };
+        let to_pod = || Rule::default().oif_prefix(BRIDGE).not_oif(VXLAN);
         // Only replies to a query of the pod count.
-        let forward = to_dns_service().chain([from_dns_port().in_direction(true)]);
+        let forwarded = to_dns_service().into_iter().chain([from_dns_port().in_direction(true)]);
         // The responses of NodeLocal DNSCache are untracked. IPVS sends the packets of pods through
         // this hook too, so the source must be checked. On other ports, this node is not trusted by
         // default, because a Service could point to a process that echoes its input.
-        let output = once(from_dns_port().source_local().goto("trusted"))
+        let local = once(from_dns_port().source_local().goto("trusted"))
             .chain(to_dns_service().map(|rule| rule.source_local().goto("servers")));
         let servers = selection
             .servers
@@ -158,8 +151,10 @@ impl RuleBuilder<'_> {
             .map(|it| Rule::default().family(Family::of_net(it)).source(*it).goto("trusted"));
         let trusted = Family::ALL.into_iter().flat_map(|it| self.trusted_rules(it, selection));
         let mut chains = vec![
-            ChainSpec::at(Stage::DnsForward, forward.map(|rule| rule.goto("servers"))),
-            ChainSpec::at(Stage::DnsOutput, output),
+            ChainSpec::at(Stage::DnsForward, [to_pod().goto("forwarded")]),
+            ChainSpec::at(Stage::DnsOutput, [to_pod().goto("local")]),
+            ChainSpec::new("forwarded", forwarded.map(|rule| rule.goto("servers"))),
+            ChainSpec::new("local", local),
             ChainSpec::new("servers", servers),
             ChainSpec::new("trusted", trusted),
         ];

@@ -22,7 +22,7 @@ fn status_names_a_setting_that_rules_it_out() -> Result {
     let builder = Cluster::builder().nodes(1).env("FAST_PATH", "first-packet");
     let cluster = builder.env("PASSWORD", "for-this-test").env("ENCRYPTION", "prefer").start()?;
     wait_fast_path_status(cluster.node(1), "on for busy connections only (ENCRYPTION is on)")?;
-    ensure!(!cluster.node(1).exec(&["nft", "list chains"])?.contains("handover"));
+    ensure!(!cluster.node(1).exec(&["nft", "list chains"])?.contains("first-packets"));
     Ok(())
 }
 
