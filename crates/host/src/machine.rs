@@ -59,6 +59,11 @@ pub fn disk(path: &Path) -> Option<Arc<dyn Disk>> {
     SIMULATION.get()?.disk(path)
 }
 
+/// Returns true if this thread runs a simulation.
+pub(crate) fn is_simulated() -> bool {
+    SIMULATION.get().is_some()
+}
+
 fn current_process() -> Option<Arc<dyn Process>> {
     PROCESS.with_borrow(Clone::clone)
 }
