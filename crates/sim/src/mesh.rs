@@ -27,6 +27,7 @@ use weft_proto::wire::v1::{
 
 use crate::host::{Process, spawn};
 use crate::network::Network;
+use crate::scale::sync_interval;
 use futures_util::future::BoxFuture;
 use weft_cluster::consensus::inspect::{parse_vote_request, parse_vote_response};
 use weft_host::machine;
@@ -44,7 +45,7 @@ use weft_mesh::state::{MAX_EAGER_VIEW_MEMBERS, VIEW_DELAY_PER_MEMBER, lock, read
 use weft_mesh::tasks::dialer::{MAINTENANCE_INTERVAL, MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
 use weft_mesh::tasks::membership::DEAD_CHECK_TIMEOUT;
 use weft_mesh::tasks::sync::{
-    COALESCE_DELAY, MAX_VERIFIES_PER_ROUND, RUMOR_FANOUT, SYNC_TIMEOUT, rumors, sync_interval,
+    COALESCE_DELAY, MAX_VERIFIES_PER_ROUND, RUMOR_FANOUT, SYNC_TIMEOUT, rumors,
 };
 use weft_mesh::transport::auth::{LocalInfo, check_peer};
 use weft_mesh::transport::tls::{HANDSHAKE_TIMEOUT, QUIC_IDLE_TIMEOUT};

@@ -41,6 +41,9 @@ const MAX_UNKNOWN_ANNOUNCES: usize = 4;
 /// Threshold for rebuilding the member index instead of updating it: a batch of updates covers more
 /// than one out of this many members.
 const REBUILD_DIVISOR: usize = 8;
+/// How much earlier a probe timer may fire in order to approach a shared tick. It is small, because
+/// the probed member has that much less time to respond.
+const MAX_PROBE_ADVANCE: Duration = Duration::from_millis(25);
 
 /// An input event of the SWIM state machine.
 #[derive(Debug, Clone)]
@@ -117,6 +120,8 @@ pub struct Swim {
     has_left: bool,
     announces: AnnounceState,
     pub(crate) peers: Peers,
+    /// Returns how long after a tick of the agent's shared timer a deadline is.
+    time_since_tick: fn(Instant) -> Duration,
 }
 
 pub(crate) fn config(size: u32) -> Config {
@@ -160,7 +165,14 @@ impl Swim {
             seq: 0,
             sized_for: 8,
             has_left: false,
+            time_since_tick: |_| Duration::ZERO,
         }
+    }
+
+    /// Makes the probe timers drift toward the ticks of a shared timer, so that they need no wakeups
+    /// of their own. A timer never fires later because of this.
+    pub(crate) fn with_aligned_probes(self, time_since_tick: fn(Instant) -> Duration) -> Self {
+        Self { time_since_tick, ..self }
     }
 
     pub(crate) fn me(&self) -> SwimId {
@@ -395,7 +407,11 @@ impl Swim {
                 self.gossip = Some((now + after, timer));
                 continue;
             }
-            let Some((after, timer)) = self.adjust_timer(now, after, timer) else { continue };
+            let Some((mut after, timer)) = self.adjust_timer(now, after, timer) else { continue };
+            if matches!(timer, Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. }) {
+                let advance = (self.time_since_tick)(now + after).min(MAX_PROBE_ADVANCE);
+                after = after.saturating_sub(advance);
+            }
             self.seq += 1;
             self.timers.push(Reverse(TimerEntry { at: now + after, seq: self.seq, event: timer }));
         }

@@ -20,9 +20,12 @@ use weft_host::machine::spawn;
 
 /// Timeout of the final echo request to a node that was declared dead.
 pub const DEAD_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// SWIM starts a probe every second, and checks for the acknowledgment half a second later.
+const PROBE_TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
-    let mut swim = Swim::new(state.own.me, state.own.session, rand::random());
+    let mut swim = Swim::new(state.own.me, state.own.session, rand::random())
+        .with_aligned_probes(|at| aligned_timer::time_since_tick(at, PROBE_TICK_INTERVAL));
     let mut next_announce = aligned_timer::next(ANNOUNCE_INTERVAL);
     // `seen` is the last published membership fingerprint. `complete` is the record generation and
     // fingerprint at which every node with a record was also known to SWIM.

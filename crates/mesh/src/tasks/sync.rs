@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
+use weft_host::aligned_timer;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
@@ -22,6 +23,9 @@ use crate::transport::pool::Conn;
 pub const RUMOR_FANOUT: usize = 4;
 /// Time for which new node records are batched before they are pushed to peers.
 pub const COALESCE_DELAY: Duration = Duration::from_millis(50);
+/// Interval between anti-entropy exchanges. It is independent of the cluster size, because an
+/// exchange that finds no differences is always small.
+pub const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of node records per rumor (a gossip message that pushes new records). That stays
 /// far below the frame size limit even with the largest records.
 pub const MAX_RUMOR_RECORDS: usize = 200;
@@ -175,16 +179,10 @@ pub(crate) async fn rumor_loop(state: Arc<State>) {
     }
 }
 
-/// Returns the delay between anti-entropy exchanges, for `random` in 0..1. It is independent of the
-/// cluster size, because an exchange that finds no differences is always small.
-pub fn sync_interval(random: f64) -> Duration {
-    Duration::from_secs_f64(0.75 + random.clamp(0.0, 1.0) / 2.0)
-}
-
 /// Runs periodic anti-entropy to repair what rumors missed.
 pub(crate) async fn anti_entropy_loop(state: Arc<State>) {
     loop {
-        tokio::time::sleep(sync_interval(rand::random())).await;
+        aligned_timer::wait_at_most(SYNC_INTERVAL).await;
         if let Some(conn) = random_peers(&state, 1, None).pop() {
             exchange(&state, &conn).await;
         }

@@ -12,6 +12,7 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{LedgerHead, MemberState, NodeRecord};
 
 use super::host::{Conn, Host, record_of};
+use super::sync_interval;
 use super::wire::{self, Msg};
 use weft_mesh::dialling::backoff::retry_delay;
 use weft_mesh::dialling::density::{self, MAX_FULL_MESH_SIZE, MIN_NEIGHBORS};
@@ -19,7 +20,7 @@ use weft_mesh::membership::swim::{ANNOUNCE_INTERVAL, Input};
 use weft_mesh::membership::timer::TimerEntry;
 use weft_mesh::records::table::Records;
 use weft_mesh::tasks::dialer::MAINTENANCE_INTERVAL;
-use weft_mesh::tasks::sync::{COALESCE_DELAY, MAX_RUMOR_RECORDS, RUMOR_FANOUT, sync_interval};
+use weft_mesh::tasks::sync::{COALESCE_DELAY, MAX_RUMOR_RECORDS, RUMOR_FANOUT};
 use weft_mesh::transport::pool::SILENCE_TIMEOUT;
 use weft_mesh::transport::tls::{HANDSHAKE_TIMEOUT, QUIC_IDLE_TIMEOUT};
 

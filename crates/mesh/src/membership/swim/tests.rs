@@ -265,3 +265,33 @@ fn packet_with_a_forged_sender_is_rejected() {
     assert!(three.handle(now, Input::Packet(id(2), vec![0; 5])).is_err());
     assert!(three.liveness().is_empty());
 }
+
+#[test]
+fn probes_drift_to_the_shared_tick_and_are_never_late() {
+    static START: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
+    fn time_since_tick(at: Instant) -> Duration {
+        Duration::from_millis(u64::try_from((at - *START).as_millis() % 500).unwrap())
+    }
+    let mut world = World::new(1);
+    world.now = *START + Duration::from_millis(380);
+    for n in [1, 2] {
+        world.nodes.insert(id(n), Swim::new(id(n), 1, 1).with_aligned_probes(time_since_tick));
+    }
+    world.connect(1, 2, 1);
+    let mut deadlines = BTreeSet::new();
+    for _ in 0..2000 {
+        world.step();
+        let timers = world.nodes[&id(1)].timers.iter().map(|Reverse(timer)| timer);
+        let probes = timers.filter(|timer| matches!(timer.event, Timer::ProbeRandomMember(_)));
+        deadlines.extend(probes.map(|timer| timer.at));
+        assert!(world.nodes[&id(1)].liveness().values().all(|it| *it == Liveness::Alive));
+    }
+    let deadlines = Vec::from_iter(deadlines);
+    let period = config(8).probe_period;
+    for pair in deadlines.windows(2) {
+        let gap = pair[1] - pair[0];
+        assert!(gap + MAX_PROBE_ADVANCE >= period && gap <= period, "{gap:?} between probes");
+    }
+    assert_ne!(time_since_tick(deadlines[0]), Duration::ZERO);
+    assert!(deadlines.iter().rev().take(5).all(|at| time_since_tick(*at).is_zero()));
+}
