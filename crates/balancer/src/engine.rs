@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use weft_bgp::Speaker;
 use weft_config::Config;
-use weft_host::lock;
+use weft_host::{aligned_timer, lock};
 use weft_layer2::{NodeKey, Report, Request};
 use weft_netlink::socket::NetlinkError;
 use weft_proto::Family;
@@ -26,9 +26,12 @@ use crate::nft::{PreviousRules, TableWriter};
 use crate::plan::egress::{Attachment, EgressPlan};
 use crate::problem::Problem;
 use crate::stale_flows::StaleFlows;
+use crate::wakeup::Wakeup;
 
 /// Interval of retries after kernel errors, of writes of the cache file, and of the search for problems.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before a repair is checked. It may have failed, or may have to wait for the API server.
+const REPAIR_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The state that the engine shares with the other threads and tasks.
 pub(crate) struct Outputs {
@@ -36,6 +39,10 @@ pub(crate) struct Outputs {
     pub problems: Mutex<Vec<Problem>>,
     /// `None` until the engine has written its rules.
     pub elections: Mutex<Option<Arc<BTreeMap<IpAddr, Request>>>>,
+    /// Notified when `elections` has changed.
+    pub elections_wakeup: Arc<Wakeup>,
+    /// Notified when the engine has an input, or must stop.
+    pub engine_wakeup: Arc<Wakeup>,
     pub writes: watch::Sender<Writes>,
     /// The keys of the BGP passwords that are needed.
     pub password_keys: watch::Sender<Vec<String>>,
@@ -76,22 +83,31 @@ impl Engine {
         Ok(Self { core: Core::new(startup, Instant::now()), outputs, tables })
     }
 
-    /// Handles inputs until `should_stop` returns true.
+    /// Handles inputs until `should_stop` returns true after a wakeup.
     pub(crate) fn run(mut self, mut queue: mpsc::Receiver<Input>, should_stop: impl Fn() -> bool) {
-        let mut maintained_at = Instant::now();
-        while let Some(first) = queue.blocking_recv().filter(|_| !should_stop()) {
-            let queued = (0..queue.len()).map_while(|_| queue.try_recv().ok());
-            for input in [first].into_iter().chain(queued) {
+        let wakeup = self.outputs.engine_wakeup.clone();
+        let mut maintain_at = aligned_timer::next_within(MAINTENANCE_INTERVAL);
+        while let Some(inputs) = wakeup.take_messages(&mut queue).filter(|_| !should_stop()) {
+            for input in inputs {
                 self.core.apply(input);
             }
-            if self.tables.each_mut().map(TableWriter::is_repair_due).contains(&true) {
+            let repair_at = self.tables.iter_mut().filter_map(TableWriter::detect_damage).min();
+            let now = Instant::now();
+            if repair_at.is_some_and(|at| at <= now) {
                 self.core.record_damage();
             }
             self.step();
-            if maintained_at.elapsed() >= MAINTENANCE_INTERVAL {
+            if now >= maintain_at {
                 self.maintain();
-                maintained_at = Instant::now();
+                // Maintenance may have scheduled a retry.
+                self.step();
+                maintain_at = aligned_timer::next_within(MAINTENANCE_INTERVAL);
             }
+            let repair_at =
+                repair_at.map(|at| if at > now { at } else { Instant::now() + REPAIR_RETRY_DELAY });
+            let deadlines = repair_at.into_iter().chain(self.core.next_deadline(now));
+            let fds = self.tables.each_ref().map(TableWriter::fd);
+            wakeup.wait(fds, deadlines.fold(maintain_at, Instant::min));
         }
         self.schedule_cache_write();
     }
@@ -126,6 +142,7 @@ impl Engine {
             self.core.announce(&results);
         outputs.guard.set_working_families(working_families);
         *lock(&outputs.elections) = Some(Arc::new(elections));
+        outputs.elections_wakeup.notify();
         *lock(&outputs.status) = status;
         outputs.speaker.configure(sessions);
         send_if_changed(&outputs.writes, writes);

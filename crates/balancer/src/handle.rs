@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use tokio::sync::mpsc::{self, Sender};
@@ -15,8 +15,8 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
-use weft_host::lock;
 use weft_host::pending_tasks::PendingTasks;
+use weft_host::{aligned_timer, lock};
 use weft_kube::Kube;
 use weft_kube::events::Emitter;
 use weft_kube::problem_events::publish_problems;
@@ -24,6 +24,7 @@ use weft_kube::protected::Protected;
 use weft_kube::services::{ServiceCatalog, Subscription};
 use weft_layer2::{Announcer, AnnouncerConfig, NodeKey, TICK};
 use weft_mesh::MeshHandle;
+use weft_mesh::net::PeerNet;
 use weft_nftables::table::TableId;
 use weft_overlay::addresses::OverlayAddresses;
 use weft_overlay::liveness::Liveness;
@@ -42,6 +43,7 @@ use crate::plan::egress::Attachment;
 use crate::plan::routes::PASSWORD_SECRET;
 use crate::problem::{Problem, Subject};
 use crate::stale_flows::StaleFlows;
+use crate::wakeup::Wakeup;
 use crate::{cache, objects, port_usage};
 
 /// Number of updates that may wait for the engine. One update can be a page of 500 objects.
@@ -50,7 +52,12 @@ const INPUT_QUEUE_LEN: usize = 64;
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Short, because a new node drops its pods' egress connections until the engine has started.
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Interval for the parts of the cluster's state that cause no notification, such as the leader.
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Changes of the ledger and the mesh are batched this long, because a large cluster has many.
+const CLUSTER_BATCH_INTERVAL: Duration = Duration::from_millis(300);
+/// The longest pause between two ticks while no election is running.
+const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(10);
 const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The handles that the load balancer needs.
@@ -134,6 +141,8 @@ impl Balancer {
             status: Mutex::default(),
             problems: Mutex::default(),
             elections: Mutex::default(),
+            elections_wakeup: Wakeup::open()?,
+            engine_wakeup: Wakeup::open()?,
             egress: Mutex::default(),
             guard,
             cache: Cache::new(&config.state_dir),
@@ -239,6 +248,7 @@ impl Balancer {
     /// Writes pending changes to the cache file, and stops the threads. The kernel keeps forwarding.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
+        self.outputs.engine_wakeup.notify();
         lock(&self.engine).take().map(JoinHandle::join);
         if self.outputs.cache.file.flush().is_err()
             && let Some(problem) = self.outputs.cache.problem()
@@ -308,17 +318,24 @@ fn run_elections(mut announcer: Announcer, outputs: &Outputs, engine: &Sender<In
         if let Some(requests) = requests {
             announcer.tick(&requests);
         }
-        if let Ok(permit) = engine.try_reserve() {
-            let report = announcer.report();
-            permit.send(Input::Tick((report != reported).then(|| report.clone())));
+        let report = announcer.report();
+        let is_reported =
+            report == reported || engine.try_send(Input::Elections(report.clone())).is_ok();
+        let ticked_at = Instant::now();
+        if is_reported {
             reported = report;
+            if let Some(fds) = announcer.idle_fds() {
+                outputs.elections_wakeup.wait(fds, ticked_at + IDLE_TICK_INTERVAL);
+            }
         }
-        std::thread::sleep(TICK);
+        std::thread::sleep(TICK.saturating_sub(ticked_at.elapsed()));
     }
 }
 
 async fn follow_cluster(mut observer: ClusterObserver, outputs: &Outputs, engine: &Sender<Input>) {
     let (mut states, mut has_probed) = (observer.liveness.subscribe(), false);
+    let (mut ledgers, mut views) = (observer.consensus.subscribe(), observer.mesh.watch());
+    let (mut protected, mut sent) = (observer.protected.clone(), None);
     loop {
         // Kubernetes takes almost a minute to notice a dead node, and the mesh knows only about agents.
         let needs_probes = !lock(&outputs.status).addresses.is_empty();
@@ -330,10 +347,25 @@ async fn follow_cluster(mut observer: ClusterObserver, outputs: &Outputs, engine
         if needs_probes {
             *lock(&outputs.probed_nodes) = observer.answering_nodes();
         }
-        if let Some(cluster) = observer.observe() {
+        if let Some(cluster) = observer.observe().filter(|it| sent.as_ref() != Some(it)) {
+            sent = Some(cluster.clone());
             let _ = engine.send(Input::Cluster(cluster)).await;
         }
-        let _ = tokio::time::timeout(CLUSTER_POLL_INTERVAL, states.changed()).await;
+        let batch_ends_at = Instant::now() + CLUSTER_BATCH_INTERVAL;
+        let next_batch = async {
+            tokio::select! {
+                Ok(()) = ledgers.changed() => {}
+                Ok(()) = views.changed() => {}
+                Ok(()) = protected.changed() => {}
+                else => {}
+            }
+            tokio::time::sleep_until(batch_ends_at.into()).await;
+        };
+        tokio::select! {
+            Ok(()) = states.changed() => {}
+            () = next_batch => {}
+            () = aligned_timer::wait_at_most(CLUSTER_POLL_INTERVAL) => {}
+        }
     }
 }
 

@@ -33,6 +33,7 @@ mod store;
 mod stored_slices;
 #[cfg(test)]
 mod tests;
+mod wakeup;
 
 pub use handle::{Balancer, BalancerInputs, remove};
 pub use leftovers::{ReportLeftovers, was_on};

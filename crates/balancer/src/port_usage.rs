@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_host::{lock, machine};
+use weft_host::{aligned_timer, lock, machine};
 use weft_netlink::conntrack::{self, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::api::Reason;
@@ -36,7 +36,7 @@ pub(crate) async fn monitor(outputs: &Outputs) {
             Some(Problem::new(Reason::LoadBalancerFailed, &why))
         });
         let cooldown = start.elapsed() * CHECK_COOLDOWN_FACTOR;
-        tokio::time::sleep(cooldown.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)).await;
+        aligned_timer::wait_at_most(cooldown.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)).await;
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::IpAddr;
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -84,6 +85,8 @@ pub struct Announcer {
     links: BTreeMap<IpAddr, u32>,
     segments: BTreeMap<u32, Segment>,
     owned: Owned,
+    /// Whether the last write has left the responder without chains and addresses.
+    is_responder_empty: bool,
     ticks: u64,
     acquisitions: u64,
     socket_error: Option<String>,
@@ -109,6 +112,7 @@ impl Announcer {
             requests: BTreeMap::new(),
             links: BTreeMap::new(),
             segments: BTreeMap::new(),
+            is_responder_empty: false,
             ticks: 0,
             acquisitions: 0,
             socket_error: None,
@@ -149,6 +153,16 @@ impl Announcer {
             .values()
             .zip(messages)
             .for_each(|(segment, messages)| segment.send(&messages));
+    }
+
+    /// If no election is running, returns the descriptors to wait for. [`Self::tick`] then has
+    /// nothing to do until one of them is readable, or the requests change.
+    pub fn idle_fds(&self) -> Option<[BorrowedFd<'_>; 2]> {
+        let is_idle = self.segments.is_empty()
+            && self.is_responder_empty
+            && self.socket_error.is_none()
+            && !self.are_interfaces_stale;
+        is_idle.then(|| [self.link_events.fd(), self.responder.fd()])
     }
 
     /// Reads the interfaces again after a notification. Returns true if they have changed.
@@ -226,6 +240,7 @@ impl Announcer {
             self.interfaces.iter().filter(|it| self.segments.contains_key(&it.index)).collect();
         let result =
             self.responder.reconcile(&interfaces, cluster_tag(self.config.cluster), &self.owned);
+        self.is_responder_empty = result.is_ok() && interfaces.is_empty();
         let failures = self.responder_error.take().map_or(0, |(_, count)| count);
         self.responder_error = result.err().map(|error| (error, failures.saturating_add(1)));
     }

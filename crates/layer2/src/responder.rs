@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -48,6 +49,12 @@ impl Responder {
             route: NetlinkSocket::open(NETLINK_ROUTE)?,
             joined: Owned::new(),
         })
+    }
+
+    /// Returns a descriptor that is readable from a change to nftables by another program until the
+    /// next [`Self::reconcile`].
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
+        self.table.fd()
     }
 
     /// Returns the addresses that the kernel answers for.

@@ -22,8 +22,8 @@ pub(crate) enum Input {
     Attachments(Vec<Attachment>),
     /// The BGP passwords, or why they cannot be read.
     Passwords(Result<Passwords, String>),
-    /// A tick of the elections, with their state if it has changed.
-    Tick(Option<Report>),
+    /// The state of the elections, after it has changed.
+    Elections(Report),
 }
 
 impl From<ApiUpdate> for Input {
@@ -92,12 +92,12 @@ impl Inputs {
                 changes.other |= self.password_error.as_ref() != Some(&why);
                 self.password_error = Some(why);
             }
-            Input::Tick(Some(report)) => {
+            Input::Elections(report) => {
                 let affects_forwarding = self.lan.update(report, &self.cluster);
                 changes.settings |= affects_forwarding;
                 changes.other = true;
             }
-            Input::Cluster(_) | Input::Tick(None) => {}
+            Input::Cluster(_) => {}
         }
         self.store.changes.allocation |= was_complete != self.store.watches.is_complete();
     }

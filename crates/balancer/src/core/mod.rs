@@ -136,6 +136,11 @@ impl Core {
         std::mem::take(&mut self.is_cache_outdated).then(|| self.inputs.snapshot())
     }
 
+    /// Returns when a step after `now` is due even without an input.
+    pub(crate) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        self.use_cache_at.filter(|at| now < *at)
+    }
+
     /// Decides what follows from the inputs since the last step.
     pub(crate) fn step(&mut self, now: Instant) -> Step {
         let store = &self.inputs.store;

@@ -1,6 +1,7 @@
 //! Writes the table of one IP family.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -41,9 +42,14 @@ impl TableWriter {
         Ok(Self { family, me, table, installed: None, stale_flows })
     }
 
-    /// Returns true if another program has changed the table, and the backoff has ended.
-    pub(crate) fn is_repair_due(&mut self) -> bool {
-        self.table.detect_damage().is_some_and(|at| at <= Instant::now())
+    /// If another program has changed the table, returns when the repair is due.
+    pub(crate) fn detect_damage(&mut self) -> Option<Instant> {
+        self.table.detect_damage()
+    }
+
+    /// Returns the descriptor that becomes readable when [`Self::detect_damage`] should be called.
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
+        self.table.fd()
     }
 
     /// Deletes the table, and returns whether it existed.

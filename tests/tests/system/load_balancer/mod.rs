@@ -7,6 +7,7 @@ mod egress;
 mod egress_guard;
 mod failover;
 mod forwarding;
+mod idle;
 pub(crate) mod lab;
 mod modes;
 mod problems;
