@@ -15,7 +15,7 @@ use weft_proto::names::VETH_PREFIX;
 /// kube-proxy's default metrics port.
 pub const METRICS_PORT: u16 = 10249;
 /// kube-proxy's default health port.
-const HEALTH_PORT: u16 = 10256;
+pub const HEALTH_PORT: u16 = 10256;
 /// The key of kube-proxy's configuration in the `/configz` response.
 const CONFIGZ_SECTION: &str = "kubeproxy.config.k8s.io";
 /// Timeout of a request. It is short because kube-proxy runs on this machine.

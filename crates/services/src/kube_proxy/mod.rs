@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use tokio::sync::mpsc::Sender;
 use weft_config::{Config, ServiceProxyMode};
-use weft_host::{lock, machine};
-use weft_kube::proxy::{METRICS_PORT, fetch_has_synced, fetch_node_port_settings};
+use weft_host::{aligned_timer, lock, machine};
+use weft_kube::proxy::{HEALTH_PORT, METRICS_PORT, fetch_has_synced, fetch_node_port_settings};
 use weft_netlink::socket::NetlinkSocket;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
@@ -71,8 +71,8 @@ impl KubeProxyMonitor {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         loop {
-            let is_running =
-                self.probe_and_forward_settings().await || fetch_has_synced().await.is_some();
+            let is_running = !self.holds_both_ports()
+                && (self.probe_and_forward_settings().await || fetch_has_synced().await.is_some());
             lock(&self.state.report).is_kube_proxy_running = is_running;
             let found = if is_running && !is_handing_over {
                 Ok(Vec::new())
@@ -91,8 +91,21 @@ impl KubeProxyMonitor {
                 }
                 self.release_node_ports_on_exit().await;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.holds_both_ports() {
+                aligned_timer::wait_at_most(POLL_INTERVAL).await;
+            } else {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
         }
+    }
+
+    /// Returns true if requests to kube-proxy's ports would only reach weft's own servers. A
+    /// kube-proxy that starts then is detected by its rules.
+    fn holds_both_ports(&self) -> bool {
+        let is_default = |at: SocketAddr| at.ip().is_unspecified() && at.port() == HEALTH_PORT;
+        self.mode_server.is_some()
+            && self.health_server.is_some()
+            && self.config.service_health_addr.is_some_and(is_default)
     }
 
     fn report(&self, condition: Option<Condition>) {
