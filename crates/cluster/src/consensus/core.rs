@@ -275,7 +275,7 @@ impl Core {
     /// has no live leader. Such a voter was removed while it was down, and is never notified
     /// because the current voters do not know it. It could never win an election.
     pub(crate) fn is_superseded(&self, running: &RunningEngine) -> bool {
-        let logged = running.metrics().last_log_index.map_or(0, |index| index + 1);
+        let logged = running.last_log_index().map_or(0, |index| index + 1);
         let lacks_entries =
             self.replication.replica.head().index > logged || running.is_log_diverged();
         lacks_entries && !running.has_live_leader()

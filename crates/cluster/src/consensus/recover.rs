@@ -235,6 +235,6 @@ impl Core {
     /// Returns true if the ledger has jumped beyond this node's Raft log, which means that another
     /// node performed a quorum recovery with the operator's consent.
     pub(crate) fn predates_recovery(&self, running: &RunningEngine) -> bool {
-        is_recovery_jump(running.metrics().last_log_index, self.replication.replica.head().index)
+        is_recovery_jump(running.last_log_index(), self.replication.replica.head().index)
     }
 }

@@ -77,6 +77,11 @@ impl RunningEngine {
         self.engine.metrics().borrow().clone()
     }
 
+    /// Returns the index of the last entry in the Raft log, without copying all metrics.
+    pub(crate) fn last_log_index(&self) -> Option<u64> {
+        self.engine.metrics().borrow().last_log_index
+    }
+
     /// Returns true if the engine considers itself the leader.
     pub(crate) fn is_leader(&self) -> bool {
         let metrics = self.engine.metrics();
