@@ -68,7 +68,7 @@ impl RestartWatcher {
     async fn wait_for_new_kubeconfig(&self) {
         let Some(kube) = &self.kube else { return std::future::pending().await };
         loop {
-            tokio::time::sleep(KUBECONFIG_CHECK_INTERVAL).await;
+            aligned_timer::wait_at_most(KUBECONFIG_CHECK_INTERVAL).await;
             let is_down =
                 kube.outage_duration().is_some_and(|time| time >= API_OUTAGE_GRACE_PERIOD);
             if !is_down && kube.authentication_error().is_none() {

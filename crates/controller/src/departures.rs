@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use weft_cluster::leases::BackendError;
-use weft_host::lock;
 use weft_host::rate_limit::LogSampler;
+use weft_host::{aligned_timer, lock};
 use weft_kube::departed::Nodes;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::id::NodeId;
@@ -57,7 +57,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
 async fn watch_while_voter(controller: &Arc<Controller>, ctx: &KubeContext) {
     loop {
         while !controller.is_voter() || ctx.is_unconfirmed() {
-            tokio::time::sleep(DEPARTURE_CHECK_INTERVAL).await;
+            aligned_timer::wait_at_most(DEPARTURE_CHECK_INTERVAL).await;
         }
         let nodes = Mutex::new(Nodes::default());
         // The watch ends when this node stops being a voter.
@@ -102,7 +102,7 @@ async fn evict_departed(controller: &Arc<Controller>, ctx: &KubeContext, nodes: 
         } else {
             controller.conditions.set(Reason::NodeGone, None);
         }
-        tokio::time::sleep(DEPARTURE_CHECK_INTERVAL).await;
+        aligned_timer::wait_at_most(DEPARTURE_CHECK_INTERVAL).await;
     }
 }
 

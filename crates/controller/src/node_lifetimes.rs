@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use weft_cluster::consensus::NodeLifetime;
-use weft_host::lock;
+use weft_host::{aligned_timer, lock};
 use weft_kube::departed::Nodes;
 use weft_kube::nodes::RemovalStatus;
 use weft_proto::id::NodeId;
@@ -110,7 +110,7 @@ impl RemovalTracker {
 pub(crate) async fn watch(controller: &Arc<Controller>, ctx: &KubeContext, nodes: &Mutex<Nodes>) {
     let mut tracker = RemovalTracker::default();
     loop {
-        tokio::time::sleep(NODE_POLL_INTERVAL).await;
+        aligned_timer::wait_at_most(NODE_POLL_INTERVAL).await;
         if !controller.consensus.is_leader() || !lock(nodes).complete {
             tracker = RemovalTracker::default();
             continue;

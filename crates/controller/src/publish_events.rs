@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_host::aligned_timer;
 use weft_kube::event_queue::{EVENT_DEBOUNCE_DELAY, EventQueue};
 use weft_kube::events::Emitter;
 use weft_kube::timing;
@@ -70,11 +71,12 @@ pub async fn publish(events: Emitter, conditions: impl Fn() -> (Vec<Condition>, 
             }
         }
         failures = if failed { failures + 1 } else { 0 };
-        let delay = match failures {
-            0 => poll_interval(debounce),
-            n => timing::backoff(n, rand::random()).max(MIN_POLL_INTERVAL),
-        };
-        tokio::time::sleep(delay).await;
+        match failures {
+            0 => aligned_timer::wait_at_most(poll_interval(debounce)).await,
+            n => {
+                tokio::time::sleep(timing::backoff(n, rand::random()).max(MIN_POLL_INTERVAL)).await;
+            }
+        }
     }
 }
 

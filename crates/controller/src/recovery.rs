@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use weft_cluster::consensus::RECOVERY_JUMP;
 use weft_health::{PEER_GRACE_PERIOD, why_recovery_is_unsafe};
+use weft_host::aligned_timer;
 use weft_host::text::join_first;
 use weft_kube::KubeError;
 use weft_kube::bootstrap::Record;
@@ -73,7 +74,7 @@ pub(crate) async fn run(controller: &Arc<Controller>, ctx: &KubeContext) {
     }
     let mut state = State::default();
     loop {
-        tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
+        aligned_timer::wait_at_most(QUORUM_POLL_INTERVAL).await;
         if ctx.is_unconfirmed() || !controller.consensus.has_joined() {
             controller.consensus.set_quorum_hint(None);
             state = State::default();

@@ -11,6 +11,7 @@ use weft_cluster::consensus::BootstrapMode;
 use weft_cluster::leases::own_key;
 use weft_cluster::state_dir::archive;
 use weft_config::ServiceProxyMode;
+use weft_host::aligned_timer;
 use weft_kube::bootstrap::{BootstrapCandidate, BootstrapStep, Record};
 use weft_kube::cache::Cache;
 use weft_kube::contacts::{self, contact};
@@ -151,9 +152,9 @@ pub(crate) async fn run(controller: Arc<Controller>) {
                 // The next round reports any error.
                 let _ = sync_keys(&controller, ctx, &mut state, &local).await;
             }
-            let tick = LOCAL_POLL_INTERVAL.min(until.saturating_duration_since(Instant::now()));
+            let tick = aligned_timer::next_within(LOCAL_POLL_INTERVAL).min(until);
             tokio::select! {
-                () = tokio::time::sleep(tick) => {}
+                () = tokio::time::sleep_until(tick.into()) => {}
                 // Another task's request has succeeded, so the outage is over.
                 () = outage_end.wait(), if failures > 0 => {
                     tokio::time::sleep(timing::reconnect_delay(members, rand::random())).await;

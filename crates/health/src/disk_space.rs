@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::sys::statvfs::{FsFlags, statvfs};
-use weft_host::machine;
+use weft_host::{aligned_timer, machine};
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::Conditions;
@@ -156,7 +156,7 @@ pub async fn watch(state_dir: PathBuf, conditions: Arc<Conditions>) {
         });
         state = checked.await.unwrap_or_default();
         conditions.set(Reason::StateDirUnwritable, state.condition());
-        tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+        aligned_timer::wait_at_most(SPACE_CHECK_INTERVAL).await;
     }
 }
 

@@ -21,6 +21,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::core::params::ListParams;
 use kube::core::{ObjectList, Request};
 use serde::Deserialize;
+use weft_host::aligned_timer;
 use weft_proto::id::NodeId;
 
 use super::events::Emitter;
@@ -324,11 +325,12 @@ pub async fn watch(
     let mut missing = AbsenceTracker::new(me, timings);
     let mut failures = 0;
     loop {
-        let delay = match failures {
-            0 => timings.turn_delay / 12,
-            _ => timing::backoff(failures, rand::random()).max(kube.retry_after()),
-        };
-        tokio::time::sleep(delay).await;
+        if failures == 0 {
+            aligned_timer::wait_at_most(timings.turn_delay / 12).await;
+        } else {
+            let backoff = timing::backoff(failures, rand::random());
+            tokio::time::sleep(backoff.max(kube.retry_after())).await;
+        }
         let view = members().unwrap_or_default();
         for due in missing.due(&view, events.repeat_interval(), Instant::now()) {
             // Checking the earlier Nodes took time, so this agent may be back.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
+use weft_host::aligned_timer;
 use weft_proto::api::Condition;
 
 use crate::KubeError;
@@ -23,7 +24,7 @@ pub async fn publish_problems<Key: Ord + Clone>(
 ) {
     let mut queues: BTreeMap<Key, (EventQueue, Instant)> = BTreeMap::new();
     loop {
-        tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
+        aligned_timer::wait_at_most(PROBLEM_CHECK_INTERVAL).await;
         let Some(problems) = current() else {
             queues.clear();
             continue;

@@ -11,8 +11,8 @@ use weft_config::{
 use weft_health::Conditions;
 use weft_health::settings::comment_as_key;
 use weft_health::tracker::ConditionTracker;
-use weft_host::machine;
 use weft_host::rate_limit::LogDedup;
+use weft_host::{aligned_timer, machine};
 use weft_mesh::MeshHandle;
 use weft_proto::api::Reason;
 
@@ -47,7 +47,7 @@ pub async fn follow(
             tracing::info!("fingerprint of the cluster key: {fingerprint}");
             logged = Some(fingerprint.clone());
         }
-        tokio::time::sleep(if key.is_some() == fingerprint.is_some() {
+        aligned_timer::wait_at_most(if key.is_some() == fingerprint.is_some() {
             KEY_RELOAD_INTERVAL
         } else {
             FINGERPRINT_POLL_INTERVAL

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, LeaseStats, http_key, next_change};
+use weft_host::aligned_timer;
 use weft_mesh::net::PeerNet;
 use weft_proto::names;
 use weft_proto::wire::v1::NodeRecord;
@@ -93,7 +94,7 @@ pub async fn run(
         tokio::select! {
             changed = next_change(&mut leases) => if changed.is_err() { return },
             changed = ledgers.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RECORD_POLL_INTERVAL) => {}
+            () = aligned_timer::wait_at_most(RECORD_POLL_INTERVAL) => {}
         }
     }
 }

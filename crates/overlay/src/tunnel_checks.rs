@@ -7,6 +7,7 @@ use std::time::Duration;
 use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
 use weft_config::Config;
+use weft_host::aligned_timer;
 use weft_host::machine::spawn_in;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
@@ -58,7 +59,7 @@ pub(crate) async fn run(checker: Arc<TunnelChecker>) {
     }
     let (mut tasks, mut busy) = (JoinSet::<NodeId>::new(), BTreeSet::<NodeId>::new());
     loop {
-        tokio::time::sleep(TUNNEL_CHECK_INTERVAL).await;
+        aligned_timer::wait_at_most(TUNNEL_CHECK_INTERVAL).await;
         // A task that panics terminates the process.
         while let Some(Ok(node)) = tasks.try_join_next() {
             busy.remove(&node);

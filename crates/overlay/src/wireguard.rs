@@ -18,8 +18,8 @@ use weft_dataplane::wireguard::{
 use weft_dataplane::{DataplaneError, DataplaneHandle};
 use weft_health::{Conditions, MAX_LISTED_NODES, MAX_SETTLING_PERIOD, PEER_GRACE_PERIOD};
 use weft_host::active_since::ActiveSince;
-use weft_host::lock;
 use weft_host::text::join_first;
+use weft_host::{aligned_timer, lock};
 use weft_mesh::net::{MeshView, PeerNet, Service};
 use weft_mesh::{Identity, MeshHandle};
 use weft_proto::api::{Condition, EncryptionStatus, MemberStatus, Reason};
@@ -335,7 +335,8 @@ pub(crate) async fn follow(tunnels: TunnelSync) {
                 tunnels.check_unencrypted_peers(&unencrypted_peers, &report),
             );
         }
-        let _ = tokio::time::timeout(TUNNEL_SYNC_INTERVAL, pauses.changed()).await;
+        let sync_at = aligned_timer::next_within(TUNNEL_SYNC_INTERVAL);
+        let _ = tokio::time::timeout_at(sync_at.into(), pauses.changed()).await;
     }
 }
 

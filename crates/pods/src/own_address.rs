@@ -10,6 +10,7 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{AllocationGate, BackendError, IpamService, LeaseMetadata, own_key};
 use weft_config::Config;
 use weft_health::Conditions;
+use weft_host::aligned_timer;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
@@ -70,7 +71,7 @@ impl OwnAddress {
             }
             tokio::select! {
                 changed = ledgers.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(Duration::from_secs(if closed { 1 } else { 10 })) => {}
+                () = aligned_timer::wait_at_most(Duration::from_secs(if closed { 1 } else { 10 })) => {}
             }
         }
     }

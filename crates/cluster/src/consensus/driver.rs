@@ -17,9 +17,9 @@ use super::voters::{
     next_change,
 };
 use super::wait_reasons::WaitReason;
-use weft_host::lock;
 use weft_host::merge_join::merge_join;
 use weft_host::rate_limit::LogSampler;
+use weft_host::{aligned_timer, lock};
 use weft_mesh::net::{Liveness, Member};
 
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -67,7 +67,7 @@ pub(crate) async fn run_leader_loop(core: Arc<Core>) {
     loop {
         tokio::select! {
             () = core.stopped() => return,
-            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+            () = aligned_timer::wait_at_most(RECONCILE_INTERVAL) => {}
         }
         let Some(running) = core.running() else { continue };
         core.check_log_divergence(&running).await;

@@ -13,7 +13,7 @@ use super::core::Core;
 use super::error::{failure, internal};
 use super::replica::PullResponse;
 use super::types::is_recovery_jump;
-use weft_host::lock;
+use weft_host::{aligned_timer, lock};
 
 /// Timeout for one request that pulls ledger entries from a peer.
 const PULL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,9 +38,11 @@ pub(crate) async fn follow_ledger(
         let next = tokio::select! {
             () = core.stopped() => return,
             next = heads.recv() => next,
-            _ = idle.tick() => core.random_peer().map(|node| {
-                (node, LedgerHead { cluster: core.replication.replica.head().cluster, index: UNKNOWN_POSITION })
-            }),
+            _ = idle.tick() => {
+                idle.reset_at(aligned_timer::next_within(IDLE_PULL_INTERVAL).into());
+                let cluster = core.replication.replica.head().cluster;
+                core.random_peer().map(|node| (node, LedgerHead { cluster, index: UNKNOWN_POSITION }))
+            }
         };
         if let Some((from, head)) = next {
             core.pull_towards(from, head).await;

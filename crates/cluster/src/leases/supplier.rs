@@ -16,8 +16,8 @@ use super::supply::{Donor, PoolState, Refill, plan_refill, rank_donors};
 use super::{AllocationGate, IpamService, LedgerClient, RefillFailure, VERIFYING_MESSAGE};
 use crate::leases::BackendError;
 use crate::leases::transfers::PODS_WAITING_REASON;
-use weft_host::lock;
 use weft_host::text::join_first;
+use weft_host::{aligned_timer, lock};
 use weft_mesh::net::{MeshView, PeerNet};
 
 /// Minimum interval between log lines about address exhaustion.
@@ -98,7 +98,8 @@ impl Supplier {
                 }
                 Refill::Prefetch | Refill::Nothing => {
                     let need = self.service.refill_needed[family as usize].notified();
-                    let _ = tokio::time::timeout(POOL_POLL_INTERVAL, need).await;
+                    let poll_at = aligned_timer::next_within(POOL_POLL_INTERVAL);
+                    let _ = tokio::time::timeout_at(poll_at.into(), need).await;
                 }
             }
         }

@@ -230,6 +230,8 @@ pub(crate) async fn run(
                 send_probes(&requests, &v4, &v6);
             }
             _ = ticks.tick() => {
+                // Let the other tasks of the shared tick run first, or their work would add to the RTT.
+                tokio::task::yield_now().await;
                 // Queued replies must not count as lost if this task ran late.
                 v4.drain(&handle_packet);
                 v6.drain(&handle_packet);

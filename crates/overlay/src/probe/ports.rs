@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use weft_health::MAX_LISTED_NODES;
+use weft_host::aligned_timer;
 use weft_host::machine::spawn_in;
 use weft_host::text::join_first;
 use weft_mesh::MeshHandle;
@@ -58,7 +59,7 @@ pub(crate) async fn poll_peers(
     // When each peer was last queried.
     let mut last_queried = BTreeMap::<NodeId, Instant>::new();
     loop {
-        tokio::time::sleep(PEER_PORT_POLL_INTERVAL).await;
+        aligned_timer::wait_at_most(PEER_PORT_POLL_INTERVAL).await;
         let lost = driver.lost_peers(&mesh.view());
         last_queried.retain(|node, at| lost.contains_key(node) && at.elapsed() < REQUERY_INTERVAL);
         ports.send_modify(|ports| ports.retain(|node, _| lost.contains_key(node)));

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_host::files;
 use weft_host::machine::now_ms;
 use weft_host::paced_file::{PacedFile, Pacing};
+use weft_host::{aligned_timer, files};
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::core::{Source, SourceState};
@@ -87,7 +87,7 @@ impl Feed {
         let file = self.shared.state().cache_writer.file.clone();
         let schedule_writes = async {
             loop {
-                tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
+                aligned_timer::wait_at_most(CHANGE_POLL_INTERVAL).await;
                 if !file.is_pausing()
                     && let Some(cluster) = cluster()
                 {
