@@ -64,12 +64,20 @@ static __always_inline int send_to_vxlan_device(struct __sk_buff *skb, const str
     return (int)bpf_redirect(flow->egress.ifindex, 0);
 }
 
+// The GRED qdisc reads the lowest four bits of `tc_index`, so tags leave them zero. The highest bit
+// is always set, because a packet without a tag has 0.
+#define ARRIVAL_TAG_STEP 0x10
+#define ARRIVAL_TAG_FLAG 0x8000
+
 // Passes a packet to the slow path, where the learning programs may see it.
-static __always_inline int pass_with_arrival(const struct frame *frame, const struct tuple *key)
+static __always_inline int pass_with_arrival(struct __sk_buff *skb, const struct frame *frame,
+                                             const struct tuple *key)
 {
     struct cpu_records *records = lookup_records();
 
     if (records) {
+        records->arrival_tag = (records->arrival_tag + ARRIVAL_TAG_STEP) | ARRIVAL_TAG_FLAG;
+        skb->tc_index = records->arrival_tag;
         records->last_arrival.ip_start = ip_start(frame);
         records->last_arrival.after_ports = after_ports(frame);
         copy64(&records->last_arrival.key, key, sizeof(*key));

@@ -13,7 +13,8 @@ enum side {
 // Finds the key with which a packet has entered the slow path. `flow->egress` has its tuple after
 // NAT, with the ingress device. Returns false if the arrival record does not describe the packet.
 // That happens after a queue, or if a rule has changed more than forward() would.
-static __always_inline bool find_arrival(const struct frame *frame, struct flow *flow)
+static __always_inline bool find_arrival(const struct __sk_buff *skb, const struct frame *frame,
+                                         struct flow *flow)
 {
     const struct cpu_records *records = lookup_records();
 
@@ -22,10 +23,13 @@ static __always_inline bool find_arrival(const struct frame *frame, struct flow 
         return false;
     copy64(&flow->key, &records->last_arrival.key, sizeof(flow->key));
     keep_on_stack(flow);
-    // The sequence number identifies a TCP segment even after NAT. A datagram has no such field.
-    if (l4_protocol(frame) == IPPROTO_TCP)
-        return flow->key.ifindex == flow->egress.ifindex;
-    return equal64(&flow->key, &flow->egress, sizeof(flow->key));
+    if (equal64(&flow->key, &flow->egress, sizeof(flow->key)))
+        return true;
+    // The kernel runs the ingress programs for a whole batch before it routes the first packet. A
+    // sender could then pair its own packet with the record of a forged one, but cannot set the
+    // tag.
+    return l4_protocol(frame) == IPPROTO_TCP && flow->key.ifindex == flow->egress.ifindex &&
+           skb->tc_index == records->arrival_tag;
 }
 
 // Returns the next hop of a packet that enters the tunnel, and stores its remote endpoint.
@@ -119,7 +123,7 @@ static __always_inline void learn_flow(struct __sk_buff *skb, enum side side)
         return;
     }
     // The fast path would lose a mark that another program has set.
-    if (!is_selected || skb->mark || !find_arrival(frame, &flow))
+    if (!is_selected || skb->mark || !find_arrival(skb, frame, &flow))
         return;
     if (complete_flow(skb, frame, side, &flow))
         store_flow(&flow, large_datagram_len(skb, &flow.key));

@@ -137,6 +137,8 @@ struct cpu_records {
     __u64 padding[3];
 #endif
     struct departure last_departure;
+    // The `tc_index` that the packet of `last_arrival` was given.
+    __u16 arrival_tag;
 #ifdef FIRST_PACKET
     // The Service endpoint that was chosen for `last_arrival`, as a tc priority, or 0.
     __u64 endpoint_choice;

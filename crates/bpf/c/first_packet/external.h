@@ -39,7 +39,7 @@ static __always_inline int forward_external(struct __sk_buff *skb, struct flow *
     struct flow_entry *entry = find_valid_flow(flow, hash_key(&flow->key), tcp_flags, &now);
     if (!entry || flow->next_hop == NEXT_HOP_UPLINK || !may_forward_busy(skb, frame, entry, flow) ||
         !has_cleartext_replies(flow, now))
-        return pass_with_arrival(frame, &flow->key);
+        return pass_with_arrival(skb, frame, &flow->key);
     if (!count_and_rewrite(skb, frame, entry, flow))
         return TC_ACT_SHOT;
     // Only the VXLAN device discards the checksum that the NIC has computed for the packet.

@@ -41,7 +41,7 @@ static __always_inline int pass_to_slow_path(struct __sk_buff *skb, const struct
         !parse_frame(skb, frame, skb->ifindex, &key, &tcp_flags))
         return pass_without_arrival();
     records->endpoint_choice = plan->choice;
-    return pass_with_arrival(frame, &key);
+    return pass_with_arrival(skb, frame, &key);
 }
 
 SEC("classifier")

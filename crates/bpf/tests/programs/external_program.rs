@@ -37,6 +37,7 @@ fn a_masqueraded_flow_is_learned_on_the_uplink() {
     for_each_flow(&[TCP], |node, packet| {
         let leaving = packet.translated(0).routed();
         assert_eq!(forward(node, packet), Outcome::passed(&packet.bytes()));
+        node.match_arrival_tag();
         let skb =
             Skb { priority: CONFIG.learn_priority, ingress_ifindex: DEVICE, ..Skb::default() };
         assert_eq!(

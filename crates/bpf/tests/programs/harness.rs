@@ -45,6 +45,7 @@ const TC_ACT_UNSPEC: i32 = -1;
 const TC_ACT_REDIRECT: i32 = 7;
 const ARRIVAL_LEN: usize = 48;
 const DEPARTURE_LEN: usize = 24;
+const TAG_OFFSET: usize = ARRIVAL_LEN + DEPARTURE_LEN;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Program {
@@ -224,7 +225,7 @@ impl<'a> Node<'a> {
                 .then(|| ConnectionTable::new(family, &fds[first + 2], &fds[first + 3]).unwrap()),
             state: MappedArray::new(&fds[0], spy::STATE_LEN).unwrap(),
             flows: MappedArray::new(&fds[first], entry_len << 15).unwrap(),
-            records: MappedArray::new(&fds[first + 1], ARRIVAL_LEN + DEPARTURE_LEN).unwrap(),
+            records: MappedArray::new(&fds[first + 1], TAG_OFFSET + 8).unwrap(),
             key_len,
             entry_len,
         };
@@ -270,6 +271,11 @@ impl<'a> Node<'a> {
 
     pub(crate) fn set_arrival(&self, record: &[u8]) {
         write(&self.records, 0, record);
+    }
+
+    /// Makes the arrival record's tag that of the next packet. A test run cannot set `tc_index`.
+    pub(crate) fn match_arrival_tag(&self) {
+        write(&self.records, TAG_OFFSET, &[0; 8]);
     }
 
     pub(crate) fn departure(&self) -> Vec<u8> {

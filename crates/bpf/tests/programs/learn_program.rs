@@ -126,6 +126,10 @@ fn the_nat_of_a_tcp_flow_is_learned_and_applied() {
             let translated = ends.iter().fold(packet.clone(), |it, end| it.translated(*end));
             assert_eq!(forward(node, packet), Outcome::passed(&packet.bytes()));
             let skb = Skb { ingress_ifindex: DEVICE, ..selected() };
+            // Without the tag, this could be another packet of the same batch.
+            node.run(Program::LearnPod, &translated.routed().bytes(), &skb);
+            assert_eq!(forward(node, packet), Outcome::passed(&packet.bytes()));
+            node.match_arrival_tag();
             node.run(Program::LearnPod, &translated.routed().bytes(), &skb);
             assert_eq!(forward(node, packet), Outcome::delivered(&translated.routed(), DEVICE));
             forward(node, &packet.with(|it| it.tcp_flags = RST));
