@@ -39,6 +39,7 @@ const LEGACY_MARKS: [(u32, u128); 2] = [(6784, LABEL_BYPASSED), (6785, LABELS_RE
 enum ConnectionState {
     Established,
     HalfClosed,
+    Closed,
     UdpStream,
 }
 
@@ -81,6 +82,7 @@ impl Timeouts {
             _ if labels & LABELS_RESET != 0 && labels & LABEL_REVIVED == 0 => self.close,
             ConnectionState::Established => self.established,
             ConnectionState::HalfClosed => self.close_wait,
+            ConnectionState::Closed => self.close,
             ConnectionState::UdpStream => self.udp_stream,
         }
     }
@@ -135,12 +137,14 @@ fn correction_for(entry: &Entry, timeouts: Timeouts) -> Option<Update> {
         return None;
     }
     let must_reopen = is_closed_by_spurious_reset(entry);
-    let state = if must_reopen { ConnectionState::Established } else { connection_state(entry)? };
+    let state =
+        if must_reopen { ConnectionState::Established } else { connection_state(entry, timeouts)? };
     Some(Update {
         timeout: timeouts.corrected(state, labels),
         tcp_state: must_reopen.then_some(TCP_CONNTRACK_ESTABLISHED),
         mark: legacy.map(|_| 0),
-        clear_labels: if legacy.is_some() { 0 } else { ALL_LABELS },
+        // A label that is added after the dump must stay for the next correction.
+        clear_labels: entry.labels & ALL_LABELS,
         clear_tcp_flags: STALE_FLAGS,
     })
 }
@@ -154,13 +158,17 @@ fn is_closed_by_spurious_reset(entry: &Entry) -> bool {
     entry.tcp.is_some_and(is_reset) && entry.labels & (LABEL_REVIVED | LABEL_ENDED) == LABEL_REVIVED
 }
 
-fn connection_state(entry: &Entry) -> Option<ConnectionState> {
+fn connection_state(entry: &Entry, timeouts: Timeouts) -> Option<ConnectionState> {
     if entry.original.protocol == IPPROTO_UDP {
         return Some(ConnectionState::UdpStream);
     }
     match entry.tcp?.state {
         TCP_CONNTRACK_ESTABLISHED => Some(ConnectionState::Established),
         TCP_CONNTRACK_CLOSE_WAIT => Some(ConnectionState::HalfClosed),
+        // A correction that has crossed a RST has extended the timeout.
+        TCP_CONNTRACK_CLOSE if entry.timeout > Some(timeouts.close) => {
+            Some(ConnectionState::Closed)
+        }
         _ => None,
     }
 }
@@ -220,6 +228,22 @@ mod tests {
         assert_eq!(correction(LABELS_RESET, [0; 2]), None);
         assert_eq!(correction(revived | LABEL_ENDED, [0; 2]), None);
         assert_eq!(correction(revived, [0, IP_CT_TCP_FLAG_CLOSE_INIT]), None);
+    }
+
+    #[test]
+    fn a_reset_during_a_correction_is_handled_by_the_next_one() {
+        let entry = |state, labels| Entry {
+            labels,
+            timeout: Some(TIMEOUTS.established),
+            tcp: Some(TcpInfo { state, ..TcpInfo::default() }),
+            ..Entry::new(6, ([10, 32, 0, 2], 1).into(), ([10, 32, 0, 3], 80).into())
+        };
+        let first = correction_for(&entry(TCP_CONNTRACK_ESTABLISHED, LABEL_BYPASSED), TIMEOUTS);
+        assert_eq!(first.map(|it| it.clear_labels), Some(LABEL_BYPASSED));
+        for state in [TCP_CONNTRACK_ESTABLISHED, TCP_CONNTRACK_CLOSE] {
+            let next = correction_for(&entry(state, LABELS_RESET), TIMEOUTS);
+            assert_eq!(next.map(|it| it.timeout), Some(TIMEOUTS.close));
+        }
     }
 
     #[test]

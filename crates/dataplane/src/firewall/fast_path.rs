@@ -7,6 +7,7 @@
 //! Connections with NAT also need the rules in [`reopening`].
 
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::sysctl;
 use weft_netlink::uapi::{
     IPPROTO_TCP, NFPROTO_INET, NFT_RETURN, TCPHDR_FIN, TCPHDR_RST, TCPHDR_SYN,
 };
@@ -103,10 +104,14 @@ pub(crate) fn is_supported(nft: &mut NetlinkSocket) -> bool {
     fib::supports_rule(nft, NFPROTO_INET, learn_rule())
 }
 
-/// Returns how this kernel can queue packets, or what it lacks for the rules that do so.
+/// Returns how this kernel can queue packets, or what it lacks to accelerate connections with NAT.
 pub(crate) fn detect_queue(nft: &mut NetlinkSocket) -> Result<QueueExpression, &'static str> {
     if !fib::supports_rule(nft, NFPROTO_INET, Rule::default().in_default_zone()) {
         return Err("this kernel does not support conntrack zones");
+    }
+    // Without it, a RST after 2 GiB on the fast path would be invalid, and would not be translated.
+    if sysctl::read(["net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".to_owned()]).is_empty() {
+        return Err("this kernel's conntrack is older than Linux 5.14");
     }
     fib::detect_queue_expression(nft).ok_or("this kernel has neither nft_queue nor xt_NFQUEUE")
 }
