@@ -25,7 +25,7 @@ use weft_kube::services::{ServiceCatalog, Subscription};
 use weft_layer2::{Announcer, AnnouncerConfig, NodeKey, TICK};
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
-use weft_nftables::table::TableId;
+use weft_nftables::disabled;
 use weft_overlay::addresses::OverlayAddresses;
 use weft_overlay::liveness::Liveness;
 use weft_proto::api::Condition;
@@ -408,7 +408,6 @@ pub fn remove(config: &Config) -> Result<bool> {
     let had_responder = weft_layer2::remove(TABLE)
         .context("cannot remove the load balancer's ARP and NDP rules")?;
     let had_rules =
-        TableId::remove_ip_tables(TABLE).context("cannot remove the load balancer's rules")?;
-    weft_nftables::disabled::register(TABLE);
+        disabled::remove_ip_tables(TABLE).context("cannot remove the load balancer's rules")?;
     Ok(had_responder || had_rules)
 }

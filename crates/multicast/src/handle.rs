@@ -20,7 +20,7 @@ use weft_kube::problem_events::publish_problems;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_netlink::thread;
-use weft_nftables::table::TableId;
+use weft_nftables::disabled;
 use weft_overlay::liveness::{Liveness, NodeStates};
 use weft_proto::api::flows::Flow;
 use weft_proto::api::multicast::{GroupStatus, MAX_LISTED_GROUPS, MulticastStatus};
@@ -255,7 +255,5 @@ fn pod_reference(pod: &LocalPod) -> ObjectReference {
 /// Removes the multicast rules and the saved memberships. Returns whether there were rules.
 pub fn remove(config: &Config) -> Result<bool> {
     let _ = std::fs::remove_file(config.run_dir.join(engine::STATE_FILE));
-    let existed = TableId::remove_ip_tables(TABLE).context("cannot remove the multicast rules")?;
-    weft_nftables::disabled::register(TABLE);
-    Ok(existed)
+    disabled::remove_ip_tables(TABLE).context("cannot remove the multicast rules")
 }

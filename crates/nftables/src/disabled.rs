@@ -8,6 +8,7 @@ use std::sync::Mutex;
 
 use weft_host::lock;
 use weft_netlink::socket::NetlinkError;
+use weft_proto::Family;
 
 use crate::repairs;
 use crate::table::TableId;
@@ -15,10 +16,21 @@ use crate::verify::Damage;
 
 static DISABLED_TABLES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
-/// Marks the tables with this name, in any family, for deletion by the data plane. This cannot be undone.
-/// Call it after the feature has removed its tables.
-pub fn register(name: &'static str) {
-    lock(&DISABLED_TABLES).insert(name);
+/// Deletes the tables of a feature that is off, and returns whether any existed. From then on, the data
+/// plane deletes the tables with these names, in any family. This cannot be undone.
+pub fn remove(tables: impl IntoIterator<Item = TableId>) -> Result<bool, NetlinkError> {
+    let (mut existed, mut names) = (false, Vec::new());
+    for table in tables {
+        existed |= table.remove()?;
+        names.push(table.name);
+    }
+    lock(&DISABLED_TABLES).extend(names);
+    Ok(existed)
+}
+
+/// Like [`remove`], for the `ip` and the `ip6` table with this name.
+pub fn remove_ip_tables(name: &'static str) -> Result<bool, NetlinkError> {
+    remove(Family::ALL.map(|family| TableId::ip(family, name)))
 }
 
 /// Returns true if the tables with this name are marked for deletion.

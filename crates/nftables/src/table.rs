@@ -6,7 +6,6 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::{Writer, attr, attrs, be64, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_proto::Family;
 
 use crate::batch::{Batch, attrs_for_table, ignore_enoent};
 use crate::set::split_generation;
@@ -17,15 +16,6 @@ impl TableId {
     /// Deletes the table, and returns whether it existed.
     pub fn remove(self) -> Result<bool, NetlinkError> {
         Table::open(self)?.remove()
-    }
-
-    /// Deletes the `ip` and the `ip6` table with this name, and returns whether either existed.
-    pub fn remove_ip_tables(name: &'static str) -> Result<bool, NetlinkError> {
-        let mut existed = false;
-        for family in Family::ALL {
-            existed |= Self::ip(family, name).remove()?;
-        }
-        Ok(existed)
     }
 }
 

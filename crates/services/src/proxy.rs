@@ -22,6 +22,7 @@ use weft_kube::protected::Protected;
 use weft_kube::services::ServiceCatalog;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::conntrack::Sweeper;
+use weft_nftables::disabled;
 use weft_nftables::table::Table;
 use weft_proto::api::Condition;
 use weft_proto::api::services::{SERVICE_PROXY_OFF, ServiceList, ServiceProxyStatus};
@@ -84,10 +85,10 @@ impl ServiceProxy {
             protected,
         } = inputs;
         let kubernetes = kubernetes.filter(|_| config.service_proxy != ServiceProxyMode::ForceOff);
-        let Some((kube, events)) = kubernetes else { return remove(&config).map(|_| None) };
-        if !must_serve(&config)? {
-            return remove(&config).map(|_| None);
-        }
+        let (kube, events) = match kubernetes {
+            Some(kubernetes) if must_serve(&config)? => kubernetes,
+            _ => return remove(&config).map(|_| None),
+        };
         let state = Published::default();
         let cache = CacheWriter::new(&config.state_dir, state.table.clone());
         let proxy = Arc::new(Self {
@@ -239,7 +240,5 @@ fn service_reference((name, uid): &(String, String)) -> ObjectReference {
 pub fn remove(config: &Config) -> Result<bool> {
     let _ = std::fs::remove_file(config.state_dir.join(cache::FILE));
     sysctls::restore_route_localnet(&config.run_dir).context("cannot turn off route_localnet")?;
-    let existed = TABLE.remove().context("cannot remove the rules for Services")?;
-    weft_nftables::disabled::register(TABLE.name);
-    Ok(existed)
+    disabled::remove([TABLE]).context("cannot remove the rules for Services")
 }

@@ -14,6 +14,7 @@ use weft_netlink::codec::{be16, ip};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
+use weft_nftables::disabled;
 use weft_nftables::expr::{REG, Rule};
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::managed::ManagedTable;
@@ -135,9 +136,7 @@ impl KernelFlows {
 
 /// Deletes the tables, and returns whether any existed.
 pub fn remove() -> Result<bool, NetlinkError> {
-    let existed = TableId::remove_ip_tables(tables::FLOWS)?;
-    weft_nftables::disabled::register(tables::FLOWS);
-    Ok(existed)
+    disabled::remove_ip_tables(tables::FLOWS)
 }
 
 fn table_id(family: Family) -> TableId {

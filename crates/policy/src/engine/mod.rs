@@ -19,11 +19,11 @@ pub use handle::EngineHandle;
 pub use report::{ConntrackStats, PolicyReport};
 pub use shared::PodLookup;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use weft_nftables::disabled;
+use weft_nftables::table::TableId;
 
-use crate::nft::{TABLE, kernel};
+use crate::nft::TABLE;
 use crate::world::Settings;
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
 /// Configuration of the policy engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,17 +85,9 @@ pub enum AdmitError {
 
 /// Removes the policy tables from the calling thread's network namespace. Returns true if one existed.
 pub fn remove() -> Result<bool, PolicyError> {
-    let failed = |why: NetlinkError| PolicyError::Nftables {
+    let tables = [TABLE, crate::dns::table::TABLE].map(TableId::inet);
+    disabled::remove(tables).map_err(|why| PolicyError::Nftables {
         what: format!("remove table {TABLE}"),
         why: why.to_string(),
-    };
-    let mut nft = NetlinkSocket::open(NETLINK_NETFILTER).map_err(|e| failed(e.into()))?;
-    let existed = kernel::exists(&mut nft).map_err(failed)?;
-    if existed {
-        kernel::remove(&mut nft).map_err(failed)?;
-    }
-    let had_dns_table = crate::dns::table::remove().map_err(failed)?;
-    weft_nftables::disabled::register(TABLE);
-    weft_nftables::disabled::register(weft_nftables::layout::tables::DNS);
-    Ok(existed || had_dns_table)
+    })
 }

@@ -16,7 +16,7 @@ use weft_nftables::batch::{
 use weft_nftables::chain::{ChainSpec, Fingerprint};
 use weft_nftables::expr::Rule;
 use weft_nftables::table::TableId;
-use weft_nftables::verify::{Activity, Structure, read_activity};
+use weft_nftables::verify::{Activity, Structure};
 
 /// The bits of `NFTA_SET_FLAGS` that are compared. The kernel may report others that were not
 /// requested.
@@ -97,18 +97,6 @@ pub(crate) fn add_edit(batch: &mut Batch<'_>, edit: &Edit, resets: bool) {
     for name in &edit.old_sets {
         batch.add(NFT_MSG_DELSET, 0, |w| w.attr_str(2, name));
     }
-}
-
-/// Returns true if the policy table exists.
-pub(crate) fn exists(socket: &mut NetlinkSocket) -> Result<bool, NetlinkError> {
-    Ok(read_activity(socket, TableId::inet(TABLE))? != Activity::Absent)
-}
-
-/// Removes the table. A missing table is not an error.
-pub(crate) fn remove(socket: &mut NetlinkSocket) -> Result<(), NetlinkError> {
-    let mut batch = Batch::new(socket, TABLE);
-    batch.remove_table();
-    batch.commit()
 }
 
 fn put_rules(batch: &mut Batch<'_>, chain: &ChainSpec, resets: bool) {
