@@ -25,9 +25,9 @@ static __always_inline bool find_arrival(const struct __sk_buff *skb, const stru
     keep_on_stack(flow);
     if (equal64(&flow->key, &flow->egress, sizeof(flow->key)))
         return true;
-    // The kernel runs the ingress programs for a whole batch before it routes the first packet. A
-    // sender could then pair its own packet with the record of a forged one, but cannot set the
-    // tag.
+    // The kernel runs the ingress programs for a whole batch before it routes the first packet. So
+    // the record may be that of a forged packet with the same header fields. A sender cannot set
+    // the tag.
     return l4_protocol(frame) == IPPROTO_TCP && flow->key.ifindex == flow->egress.ifindex &&
            skb->tc_index == records->arrival_tag;
 }

@@ -42,7 +42,8 @@ static __always_inline int forward_external(struct __sk_buff *skb, struct flow *
         return pass_with_arrival(skb, frame, &flow->key);
     if (!count_and_rewrite(skb, frame, entry, flow))
         return TC_ACT_SHOT;
-    // Only the VXLAN device discards the checksum that the NIC has computed for the packet.
+    // Do not bypass the VXLAN device. It discards the NIC's receive checksum, which would be wrong
+    // after encapsulation.
     return flow->next_hop == NEXT_HOP_POD ? deliver_to_pod(skb, flow)
                                           : send_to_vxlan_device(skb, flow);
 }

@@ -4,7 +4,7 @@
 //! minutes instead of days. Network policy would then treat the server's next packet as a new
 //! connection. Conntrack cannot validate their RST either, and newer kernels keep such an entry for
 //! minutes or days instead of ten seconds. Once an entry has been corrected, conntrack accepts any RST,
-//! so the entry must be reopened if the RST turns out to be spurious.
+//! so the entry must be restored if the RST turns out to be spurious.
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -136,12 +136,15 @@ fn correction_for(entry: &Entry, timeouts: Timeouts) -> Option<Update> {
     if labels & ALL_LABELS == 0 {
         return None;
     }
-    let must_reopen = is_closed_by_spurious_reset(entry);
-    let state =
-        if must_reopen { ConnectionState::Established } else { connection_state(entry, timeouts)? };
+    let must_restore = is_closed_by_spurious_reset(entry);
+    let state = if must_restore {
+        ConnectionState::Established
+    } else {
+        connection_state(entry, timeouts)?
+    };
     Some(Update {
         timeout: timeouts.corrected(state, labels),
-        tcp_state: must_reopen.then_some(TCP_CONNTRACK_ESTABLISHED),
+        tcp_state: must_restore.then_some(TCP_CONNTRACK_ESTABLISHED),
         mark: legacy.map(|_| 0),
         // A label that is added after the dump must stay for the next correction.
         clear_labels: entry.labels & ALL_LABELS,
@@ -165,7 +168,7 @@ fn connection_state(entry: &Entry, timeouts: Timeouts) -> Option<ConnectionState
     match entry.tcp?.state {
         TCP_CONNTRACK_ESTABLISHED => Some(ConnectionState::Established),
         TCP_CONNTRACK_CLOSE_WAIT => Some(ConnectionState::HalfClosed),
-        // A correction that has crossed a RST has extended the timeout.
+        // The RST arrived between the previous correction's dump and its update of the timeout.
         TCP_CONNTRACK_CLOSE if entry.timeout > Some(timeouts.close) => {
             Some(ConnectionState::Closed)
         }
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_entry_is_reopened_only_if_the_same_connection_goes_on() {
+    fn a_closed_entry_is_restored_only_if_the_same_connection_goes_on() {
         let correction = |labels, flags| {
             let tcp = Some(TcpInfo { state: TCP_CONNTRACK_CLOSE, flags, ..TcpInfo::default() });
             let open = Entry::new(6, ([10, 32, 0, 2], 1).into(), ([10, 32, 0, 3], 80).into());

@@ -11,8 +11,8 @@ mod first_packet;
 mod flows;
 mod handover;
 mod loading;
+mod port_reuse;
 mod queue_thread;
-mod reopening;
 mod slow_path;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! The thread that serves the handover queue. With `FAST_PATH=first-packet`, it also invalidates all
-//! paths when any nftables rule changes. The data plane's own thread can be too busy to do either
-//! promptly.
+//! learned flows and cached verdicts when any nftables rule changes. The data plane's own thread can be
+//! too busy to do either promptly.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use weft_netlink::thread::poll;
 use weft_nftables::layout::signals::HANDOVER_QUEUE;
 
 use super::flows::Flows;
-use super::reopening;
+use super::port_reuse;
 
 /// How often an idle thread checks whether the data plane has stopped.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,11 +61,12 @@ impl QueueThread {
     /// Prepares conntrack for the queued packets, and releases them even if that fails.
     fn serve(&mut self, flows: &Flows) -> Result<(), NetlinkError> {
         let mut syns = Vec::new();
-        // Read the queue before the requests, so that every released packet has had its handover.
-        let last = self.queue.read_packets(|packet| syns.extend(reopening::parse_syn(packet)));
+        // Read the packets before the programs' handover requests, so that the connection of every
+        // released packet is in conntrack.
+        let last = self.queue.read_packets(|packet| syns.extend(port_reuse::parse_syn(packet)));
         let Some(last) = last else { return Ok(()) };
         // This comes first, so that it deletes no entry that a handover creates for the same packet.
-        let deleted = reopening::delete_stale_entries(&mut self.netfilter, &syns);
+        let deleted = port_reuse::delete_stale_entries(&mut self.netfilter, &syns);
         flows.connections().inspect(|it| it.hand_over_requested());
         self.queue.accept_up_to(last)?;
         deleted

@@ -4,7 +4,7 @@
 //! and overwrite them. They signal to the eBPF programs with the tc priority, and to the agent with
 //! conntrack labels.
 //!
-//! Connections with NAT also need the rules in [`reopening`].
+//! Connections with NAT also need the rules in [`port_reuse`].
 
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::sysctl;
@@ -20,7 +20,7 @@ use weft_nftables::layout::signals::{
 };
 use weft_proto::names::{BRIDGE, POD_GROUP};
 
-use super::reopening;
+use super::port_reuse;
 use super::spec::AddRule;
 
 /// Number of packets after which a connection counts as busy and may take the fast path. Short
@@ -62,11 +62,11 @@ pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
         if scope.uplink.is_some() {
             add("busy", tcp().goto("translated"));
         } else {
-            // Any other client may be outside the cluster.
+            // Accelerate NAT only for local pods, because any other client may be outside the cluster.
             add("busy", tcp().in_direction(false).iif_group(POD_GROUP).goto("translated"));
             add("busy", tcp().in_direction(true).oif_group(POD_GROUP).goto("translated"));
         }
-        reopening::add_rules("translated", add);
+        port_reuse::add_rules("translated", add);
         add("translated", Rule::default().goto("eligible"));
     }
     add_label_rules(add);
@@ -90,7 +90,7 @@ fn add_label_rules(add: &mut AddRule<'_>) {
     }
 }
 
-/// Builds the rule that marks a packet so that the fast path learns its flow. It skips connections
+/// Builds the rule that sets the tc priority with which the fast path learns a flow. It skips connections
 /// that cannot be labeled, because the agent could not find their entries.
 fn learn_rule() -> Rule {
     let eligible = Rule::default().unmarked_connection();

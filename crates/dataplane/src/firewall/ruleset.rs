@@ -17,7 +17,7 @@ use super::egress_guard::GuardRules;
 use super::spec::{AddRule, ElementKey, Elements, Ruleset, SETS, net};
 use crate::DataplaneConfig;
 use crate::desired::condition;
-use crate::firewall::{anti_spoofing, egress, fast_path, first_packet, relay, reopening, traffic};
+use crate::firewall::{anti_spoofing, egress, fast_path, first_packet, port_reuse, relay, traffic};
 use crate::intent::{Intent, PodIntent};
 use weft_netlink::codec::{ip, octets};
 use weft_netlink::uapi::*;
@@ -88,9 +88,10 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
         chains.push(ChainSpec::new(egress::INVALID_CHAIN, []));
     }
     let mut out = Ruleset::new(chains, |add| add_rules(params, add));
-    let reopening =
-        reopening::SETS.specs.iter().filter(|_| params.config.fast_path_scope.queue.is_some());
-    for spec in SETS.iter().chain(traffic::SETS.specs).chain(reopening).chain(params.guard.sets()) {
+    let port_reuse =
+        port_reuse::SETS.specs.iter().filter(|_| params.config.fast_path_scope.queue.is_some());
+    for spec in SETS.iter().chain(traffic::SETS.specs).chain(port_reuse).chain(params.guard.sets())
+    {
         let kind = SetType { key: spec.key_len(), data: spec.data_len };
         out.table.sets.insert(spec.name.to_owned(), kind);
     }
@@ -120,7 +121,7 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
         if params.config.fast_path_scope.first_packet {
             first_packet::add_rules(queue, add);
         }
-        reopening::add_queue_rules(queue, add);
+        port_reuse::add_queue_rules(queue, add);
     }
     if host_ports {
         add_host_port_rules(params.node_addresses, params.overlay, add);

@@ -16,8 +16,8 @@ use weft_proto::Family;
 
 use super::spec::{AddRule, DynamicSets, set};
 
-/// The original tuples of reset connections. With the default conntrack timeouts, the agent's
-/// correction makes their entries expire within 25 s.
+/// The original tuples of reset connections. An element must outlive its conntrack entry, which by
+/// default expires within 25 s: 15 s until the agent corrects its timeout, and then 10 s.
 pub(super) const SETS: DynamicSets = DynamicSets {
     specs: &[
         set("reset4", concat(&[IPV4, IPV4, PORT, PORT]), &[4, 4, 4, 4]),
@@ -31,7 +31,7 @@ pub(super) const SETS: DynamicSets = DynamicSets {
 /// Adds the rules that remember the reset connections among those that pass `chain`.
 pub(super) fn add_rules(chain: &'static str, add: &mut AddRule<'_>) {
     add(chain, Rule::default().has_tcp_flag(TCPHDR_RST).in_direction(false).jump("remember"));
-    // After a spurious RST, conntrack may ignore the orderly close.
+    // Also remember a FIN after a spurious RST from the server, because conntrack may ignore it.
     let closing = Rule::default().has_tcp_flag(TCPHDR_FIN).has_label(LABEL_SERVER_RESET);
     add(chain, closing.jump("remember"));
     for (family, set) in Family::ALL.into_iter().zip(SETS.specs) {
@@ -46,9 +46,9 @@ pub(super) fn add_queue_rules(queue: QueueExpression, add: &mut AddRule<'_>) {
     add("guard", Rule::default().initial_syn().l4proto(IPPROTO_TCP).goto("syn"));
     for (family, set) in Family::ALL.into_iter().zip(SETS.specs) {
         let syn = Rule::default().family(family).l4proto(IPPROTO_TCP);
-        let reopening = syn.load_endpoints(family).lookup(set.name, REG, None);
-        // `nft list` needs the key of each expression to be loaded for it.
-        let forgotten = reopening.load_endpoints(family).delete_from_set(set.name, REG, None);
+        let reusing = syn.load_endpoints(family).lookup(set.name, REG, None);
+        // Load the key again, so that `nft list` can display both set expressions.
+        let forgotten = reusing.load_endpoints(family).delete_from_set(set.name, REG, None);
         add("syn", forgotten.queue_or_accept(queue, HANDOVER_QUEUE));
     }
 }

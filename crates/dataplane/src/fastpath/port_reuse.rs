@@ -1,5 +1,5 @@
 //! Deletes the conntrack entry of a reset connection before the next SYN from the same port can
-//! inherit its NAT. `firewall::reopening` has the rules that queue those packets.
+//! inherit its NAT. `firewall::port_reuse` has the rules that queue those packets.
 
 use std::net::SocketAddr;
 
