@@ -169,6 +169,7 @@ test-kernels: IN_VM := _program:: debug_info:: loading:: \
     flow_history::check_and_audit multicast::isolation::policy multicast::delivery::every_size \
     policy::truth_table_of_both_families takeover_undo::an_undo_restores \
     fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
+    fast_path::nat::a_port fast_path::nat::a_forged fast_path::nat::without_an_agent \
     fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
     fast_path::tracking::an_idle_connection service_proxy::frontends::every_client \
     service_proxy::frontends::unserved service_proxy::frontends::source_ranges \

@@ -247,11 +247,16 @@ fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
         ("6.19.0", 0, ""),
         ("6.12.9-amd64", 0, "outside_the_linear_data"),
         ("6.6.0", 0, "outside_the_linear_data"),
-        ("6.1.0-50-amd64", 0, "fast_path::underlay:: decapsulate_program::"),
+        (
+            "6.1.0-50-amd64",
+            0,
+            "fast_path::underlay:: first_packet::external:: decapsulate_program::",
+        ),
         (
             "5.10.0-32",
             0,
-            "fast_path:: first_packet encapsulate_program:: learn_program:: decapsulate_program::",
+            "fast_path:: fast_path::nat:: first_packet encapsulate_program:: learn_program:: \
+             decapsulate_program::",
         ),
         ("7.0.1", 1, "iptables_legacy"),
     ] {

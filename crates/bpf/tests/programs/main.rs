@@ -4,7 +4,7 @@
 mod debug_info;
 mod decapsulate_program;
 mod encapsulate_program;
-mod external_program;
+mod first_packet_external_program;
 mod first_packet_program;
 mod forward_program;
 mod harness;
