@@ -8,17 +8,11 @@
 static __always_inline bool fits_mtu(const struct __sk_buff *skb, const struct frame *frame,
                                      const struct flow *flow)
 {
-    __u64 segment_payload = skb->gso_size;
     __u64 mtu = state.pod_mtu;
 
     if (flow->next_hop != NEXT_HOP_POD)
         mtu = state.tunnel_mtu;
-    if (!segment_payload)
-        return (__u64)skb->len - ETH_HLEN <= mtu;
-    if (l4_protocol(frame) == IPPROTO_UDP)
-        return sizeof(frame->ip) + sizeof(frame->udp) + segment_payload <= mtu;
-    return is_linear(skb, frame, MIN_TCP_LEN) &&
-           sizeof(frame->ip) + frame->tcp.doff * 4ULL + segment_payload <= mtu;
+    return segment_len(skb, frame) <= mtu;
 }
 
 static __always_inline bool may_forward(const struct __sk_buff *skb, const struct frame *frame,
@@ -78,6 +72,7 @@ static __always_inline int pass_with_arrival(struct __sk_buff *skb, const struct
     if (records) {
         records->arrival_tag = (records->arrival_tag + ARRIVAL_TAG_STEP) | ARRIVAL_TAG_FLAG;
         skb->tc_index = records->arrival_tag;
+        records->arrival_hop_limit = hop_limit(frame);
         records->last_arrival.ip_start = ip_start(frame);
         records->last_arrival.after_ports = after_ports(frame);
         copy64(&records->last_arrival.key, key, sizeof(*key));

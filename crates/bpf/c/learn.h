@@ -10,6 +10,15 @@ enum side {
     SIDE_UPLINK,
 };
 
+// Returns whether the IP header is that of the arrival record after routing. A rule may have
+// changed its traffic class or its hop limit, which forward() would not reproduce.
+static __always_inline bool is_only_routed(const struct frame *frame,
+                                           const struct cpu_records *records)
+{
+    return records->last_arrival.ip_start == ip_start(frame) &&
+           records->arrival_hop_limit == hop_limit(frame) + 1;
+}
+
 // Finds the key with which a packet has entered the slow path. `flow->egress` has its tuple after
 // NAT, with the ingress device. Returns false if the arrival record does not describe the packet.
 // That happens after a queue, or if a rule has changed more than forward() would.
@@ -18,7 +27,7 @@ static __always_inline bool find_arrival(const struct __sk_buff *skb, const stru
 {
     const struct cpu_records *records = lookup_records();
 
-    if (!records || records->last_arrival.ip_start != ip_start(frame) ||
+    if (!records || !is_only_routed(frame, records) ||
         records->last_arrival.after_ports != after_ports(frame))
         return false;
     copy64(&flow->key, &records->last_arrival.key, sizeof(flow->key));
@@ -55,8 +64,9 @@ static __always_inline enum next_hop read_tunnel_key(struct __sk_buff *skb, stru
 }
 
 // Stores a flow in the table, unless another flow has recently been learned in its slot.
-// `datagram_len` is the large_datagram_len() of the packet that the flow is learned from.
-static __always_inline void store_flow(struct flow *flow, __u64 datagram_len)
+// `len` is the large_datagram_len() of the packet that the flow is learned from or, on the uplink,
+// its segment_len().
+static __always_inline void store_flow(struct flow *flow, __u64 len)
 {
     keep_on_stack(flow);
     __u64 key_hash = hash_key(&flow->key);
@@ -71,8 +81,10 @@ static __always_inline void store_flow(struct flow *flow, __u64 datagram_len)
     }
     if (flow->next_hop == NEXT_HOP_POD &&
         (!is_known || entry->flow.egress.ifindex != flow->egress.ifindex ||
-         datagram_len > entry->max_datagram_len))
-        entry->max_datagram_len = datagram_len;
+         len > entry->max_datagram_len))
+        entry->max_datagram_len = len;
+    if (flow->next_hop == NEXT_HOP_UPLINK)
+        entry->max_segment_len = len;
     flow->hash = hash_flow(flow, key_hash);
     copy64(&entry->flow, flow, sizeof(*flow));
     state.last_learned = flow->learned_at;
@@ -126,5 +138,6 @@ static __always_inline void learn_flow(struct __sk_buff *skb, enum side side)
     if (!is_selected || skb->mark || !find_arrival(skb, frame, &flow))
         return;
     if (complete_flow(skb, frame, side, &flow))
-        store_flow(&flow, large_datagram_len(skb, &flow.key));
+        store_flow(&flow, side == SIDE_UPLINK ? segment_len(skb, frame)
+                                              : large_datagram_len(skb, &flow.key));
 }

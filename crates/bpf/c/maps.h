@@ -85,6 +85,8 @@ struct flow_entry {
     union {
         // For a flow into the tunnel.
         struct outer outer;
+        // For a flow out of the uplink: the segment_len() of the packet that it was learned from.
+        __u64 max_segment_len;
         // For a flow to a pod.
         struct {
             // The time of the last packet that only the VXLAN device may decapsulate.
@@ -139,6 +141,8 @@ struct cpu_records {
     struct departure last_departure;
     // The `tc_index` that the packet of `last_arrival` was given.
     __u16 arrival_tag;
+    // The hop limit with which it arrived.
+    __u8 arrival_hop_limit;
 #ifdef FIRST_PACKET
     // The Service endpoint that was chosen for `last_arrival`, as a tc priority, or 0.
     __u64 endpoint_choice;

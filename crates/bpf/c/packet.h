@@ -82,6 +82,21 @@ static __always_inline bool has_ecn_bits(const struct frame *frame)
 #endif
 }
 
+// Returns the IP length of a packet, or of its GSO segments. Returns more than any MTU if that is
+// unknown.
+static __always_inline __u64 segment_len(const struct __sk_buff *skb, const struct frame *frame)
+{
+    __u64 payload = skb->gso_size;
+
+    if (!payload)
+        return (__u64)skb->len - ETH_HLEN;
+    if (l4_protocol(frame) == IPPROTO_UDP)
+        return sizeof(frame->ip) + sizeof(frame->udp) + payload;
+    if (!is_linear(skb, frame, MIN_TCP_LEN))
+        return ~0U;
+    return sizeof(frame->ip) + frame->tcp.doff * 4ULL + payload;
+}
+
 // Returns the IP length of a UDP packet, or of its GSO segments. Returns 0 for TCP, and for
 // datagrams that are small enough to bypass the VXLAN device.
 static __always_inline __u64 large_datagram_len(const struct __sk_buff *skb,

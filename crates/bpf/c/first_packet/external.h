@@ -5,12 +5,20 @@
 #include "../decapsulate.h"
 #include "plan.h"
 
+// Every path carries an IP packet of this length (RFC 791).
+#define MIN_PATH_MTU 576
+
 // The agent does not watch the routes and neighbors behind the uplink. So a flow that leaves by it
-// is learned again as often as the outer headers of the tunnel are.
-static __always_inline bool is_next_hop_current(const struct flow *flow, __u64 now)
+// is learned again as often as the outer headers of the tunnel are, and whenever a packet is larger
+// than the last one that has passed the route's MTU check.
+static __always_inline bool is_route_current(const struct __sk_buff *skb, const struct frame *frame,
+                                             const struct plan *plan)
 {
-    return flow->next_hop != NEXT_HOP_UPLINK ||
-           (state.tunnel_ifindex && now - flow->learned_at <= TUNNEL_BYPASS_TTL);
+    if (plan->flow.next_hop != NEXT_HOP_UPLINK)
+        return true;
+    __u64 len = segment_len(skb, frame);
+    return state.tunnel_ifindex && plan->now - plan->flow.learned_at <= TUNNEL_BYPASS_TTL &&
+           (len <= MIN_PATH_MTU || len <= plan->entry->max_segment_len);
 }
 
 // Returns whether the flow's replies have recently left by this device, unencrypted. Otherwise its

@@ -62,7 +62,7 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
     plan.key_hash = hash_key(&plan.flow.key);
     plan.entry = find_valid_flow(&plan.flow, plan.key_hash, tcp_flags, &plan.now);
     if (plan.entry && may_forward_busy(skb, frame, plan.entry, &plan.flow) &&
-        is_next_hop_current(&plan.flow, plan.now)) {
+        is_route_current(skb, frame, &plan)) {
         if (!count_and_rewrite(skb, frame, plan.entry, &plan.flow))
             return TC_ACT_SHOT;
         if (plan.flow.next_hop == NEXT_HOP_UPLINK)

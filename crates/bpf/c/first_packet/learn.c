@@ -36,7 +36,7 @@ static __always_inline bool is_reproducible_path(const struct frame *frame,
     // In UDP, the length is followed by the checksum, which NAT changes.
     __be32 mask = l4_protocol(frame) == IPPROTO_UDP ? bpf_htonl(0xffff0000) : ~0U;
 
-    return arrival->key.ifindex == egress->ifindex && arrival->ip_start == ip_start(frame) &&
+    return arrival->key.ifindex == egress->ifindex &&
            !((arrival->after_ports ^ after_ports(frame)) & mask) &&
            (selection == PRIORITY_FIRST_REPLY || has_same_source(&arrival->key, egress)) &&
            (selection & TARGET_FLAG || has_same_destination(&arrival->key, egress));
@@ -132,6 +132,7 @@ static __always_inline void learn_path(struct __sk_buff *skb, enum side side)
     // Only nftables has the state for session affinity.
     if (selection & TARGET_AFFINITY_FLAG || skb->mark || skb->ingress_ifindex == skb->ifindex ||
         (l4_protocol(frame) == IPPROTO_TCP && tcp_flags != TCPHDR_SYN) ||
+        !is_only_routed(frame, records) ||
         !is_reproducible_path(frame, &path.egress, &records->last_arrival, selection))
         return;
 

@@ -64,6 +64,22 @@ fn an_outbound_flow_needs_a_recent_next_hop_and_an_unfiltered_uplink() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
+fn an_outbound_packet_must_not_be_larger_than_the_one_that_has_passed_the_route() {
+    for_each_flow(&[TCP, UDP], |node, packet| {
+        let is_fast = |length| forward(node, &packet.with_ip_len(length)).redirect.is_some();
+        let skb =
+            Skb { priority: CONFIG.learn_priority, ingress_ifindex: DEVICE, ..Skb::default() };
+        for (learned, largest) in [(100, 576), (1000, 1000), (700, 700)] {
+            let leaving = packet.with_ip_len(learned);
+            node.set_arrival(&leaving.arrival(DEVICE));
+            node.run(Program::LearnOuter, &leaving.routed().bytes(), &skb);
+            assert!(is_fast(largest) && !is_fast(largest + 1), "{learned}");
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
 fn an_inbound_flow_is_translated_and_sent_to_its_pod_or_into_the_tunnel() {
     for_each_flow(&[TCP], |node, packet| {
         let translated = packet.translated(1);

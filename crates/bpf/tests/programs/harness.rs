@@ -12,7 +12,7 @@ use weft_bpf::{Config, MappedArray};
 use weft_netlink::codec::{Writer, attrs};
 use weft_proto::Family;
 
-use crate::model::{Entry, Packet, TCP, UDP, slot_index};
+use crate::model::{DEFAULT_TTL, Entry, Packet, TCP, UDP, slot_index};
 use crate::spy::{self, UNSET};
 
 pub(crate) const MILLISECOND: u64 = 1_000_000;
@@ -271,11 +271,17 @@ impl<'a> Node<'a> {
 
     pub(crate) fn set_arrival(&self, record: &[u8]) {
         write(&self.records, 0, record);
+        self.set_arrival_hop_limit(DEFAULT_TTL);
     }
 
-    /// Makes the arrival record's tag that of the next packet. A test run cannot set `tc_index`.
+    /// Also sets the arrival record's tag to that of all packets: a test run cannot set `tc_index`.
+    pub(crate) fn set_arrival_hop_limit(&self, hop_limit: u8) {
+        write(&self.records, TAG_OFFSET, &[0, 0, hop_limit]);
+    }
+
+    /// Makes the arrival record's tag that of the next packet.
     pub(crate) fn match_arrival_tag(&self) {
-        write(&self.records, TAG_OFFSET, &[0; 8]);
+        self.set_arrival_hop_limit(read(&self.records, TAG_OFFSET, 3)[2]);
     }
 
     pub(crate) fn departure(&self) -> Vec<u8> {

@@ -26,6 +26,7 @@ fn learned(packet: &Packet, next_hop: u32) -> Entry {
 #[track_caller]
 fn run(node: &Node, program: Program, arrived: &Packet, frame: &[u8], skb: &Skb) {
     node.set_arrival(&arrived.arrival(INGRESS_IFINDEX));
+    node.set_arrival_hop_limit(frame[if arrived.family.is_ipv6() { 21 } else { 22 }] + 1);
     let priority = if skb.priority == CONFIG.learn_priority { 0 } else { skb.priority };
     assert_eq!(node.run(program, frame, skb), Outcome { priority, ..Outcome::passed(frame) });
 }
@@ -158,6 +159,19 @@ fn a_packet_whose_traffic_class_was_changed_is_not_learned() {
     for_each_flow(|node, packet| {
         for tos in [0x04, 0x80] {
             assert_not_learned(node, packet, &packet.with(|it| it.tos = tos).bytes(), &selected());
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_packet_whose_hop_limit_was_changed_is_not_learned() {
+    for_each_flow(|node, packet| {
+        for ttl in [packet.ttl - 2, packet.ttl, 255] {
+            assert_eq!(forward(node, packet), Outcome::passed(&packet.bytes()));
+            let skb = Skb { ingress_ifindex: DEVICE, ..selected() };
+            node.run(Program::LearnPod, &Packet { ttl, ..packet.routed() }.bytes(), &skb);
+            assert_eq!(node.get(State::LastLearned), 0);
         }
     });
 }

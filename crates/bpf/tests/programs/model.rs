@@ -11,6 +11,7 @@ pub(crate) const FIN: u8 = 1;
 pub(crate) const SYN: u8 = 2;
 pub(crate) const RST: u8 = 4;
 pub(crate) const ACK: u8 = 16;
+pub(crate) const DEFAULT_TTL: u8 = 64;
 
 /// The values of a flow entry's next hop.
 pub(crate) const POD: u32 = 0;
@@ -63,7 +64,7 @@ impl Packet {
             tos: 0,
             id: 0x3a7c,
             frag_off: 0x4000,
-            ttl: 64,
+            ttl: DEFAULT_TTL,
             protocol,
             ports: [40000, 443],
             tcp_sequence: 0x8192_a3b4,
