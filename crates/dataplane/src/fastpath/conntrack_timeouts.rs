@@ -22,13 +22,15 @@ use weft_netlink::uapi::IPPROTO_UDP;
 use super::flows::Flows;
 use super::handover::read_conntrack_sysctl;
 use crate::firewall::fast_path::LABELS_RESET;
-use weft_nftables::layout::signals::{LABEL_BYPASSED, LABEL_ENDED, LABEL_REVIVED};
+use weft_nftables::layout::signals::{LABEL_BYPASSED, LABEL_ENDED, LABEL_LATER_FIN, LABEL_REVIVED};
 
 /// TCP tracking flags to clear in a conntrack entry whose packets bypassed conntrack. With
 /// `MAXACK_SET`, conntrack would validate a RST against an outdated ACK number. The flags mostly
 /// stay cleared, because later packets are beyond the window that conntrack knows.
 const STALE_FLAGS: u8 = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
-const ALL_LABELS: u128 = LABEL_BYPASSED | LABELS_RESET | LABEL_REVIVED | LABEL_ENDED;
+/// The labels that show that a connection is over, even if its RST was spurious.
+const LABELS_ENDED: u128 = LABEL_ENDED | LABEL_LATER_FIN;
+const ALL_LABELS: u128 = LABEL_BYPASSED | LABELS_RESET | LABEL_REVIVED | LABELS_ENDED;
 /// The connection marks that earlier versions set on fast path connections, and the conntrack
 /// labels that replace them.
 const LEGACY_MARKS: [(u32, u128); 2] = [(6784, LABEL_BYPASSED), (6785, LABELS_RESET)];
@@ -142,13 +144,19 @@ fn correction_for(entry: &Entry, timeouts: Timeouts) -> Option<Update> {
     } else {
         connection_state(entry, timeouts)?
     };
+    let stays_closed = matches!(state, ConnectionState::Closed);
+    let has_ignored_fin = stays_closed && labels & LABEL_LATER_FIN != 0;
+    // With its RST labels, a closed entry can still be restored by a later correction.
+    let kept_labels = if stays_closed { LABELS_RESET } else { 0 };
     Some(Update {
         timeout: timeouts.corrected(state, labels),
         tcp_state: must_restore.then_some(TCP_CONNTRACK_ESTABLISHED),
         mark: legacy.map(|_| 0),
         // A label that is added after the dump must stay for the next correction.
-        clear_labels: entry.labels & ALL_LABELS,
+        clear_labels: entry.labels & ALL_LABELS & !kept_labels,
         clear_tcp_flags: STALE_FLAGS,
+        // Conntrack ignores a FIN in the state CLOSE. This flag lets the next SYN replace the entry.
+        set_tcp_flags: if has_ignored_fin { IP_CT_TCP_FLAG_CLOSE_INIT } else { 0 },
     })
 }
 
@@ -158,7 +166,8 @@ fn is_closed_by_spurious_reset(entry: &Entry) -> bool {
         let has_fin = tcp.flags.iter().any(|flags| flags & IP_CT_TCP_FLAG_CLOSE_INIT != 0);
         tcp.state == TCP_CONNTRACK_CLOSE && !has_fin
     };
-    entry.tcp.is_some_and(is_reset) && entry.labels & (LABEL_REVIVED | LABEL_ENDED) == LABEL_REVIVED
+    entry.tcp.is_some_and(is_reset)
+        && entry.labels & (LABEL_REVIVED | LABELS_ENDED) == LABEL_REVIVED
 }
 
 fn connection_state(entry: &Entry, timeouts: Timeouts) -> Option<ConnectionState> {
@@ -168,9 +177,10 @@ fn connection_state(entry: &Entry, timeouts: Timeouts) -> Option<ConnectionState
     match entry.tcp?.state {
         TCP_CONNTRACK_ESTABLISHED => Some(ConnectionState::Established),
         TCP_CONNTRACK_CLOSE_WAIT => Some(ConnectionState::HalfClosed),
-        // The RST arrived between the previous correction's dump and its update of the timeout.
-        TCP_CONNTRACK_CLOSE if entry.timeout > Some(timeouts.close) => {
-            Some(ConnectionState::Closed)
+        TCP_CONNTRACK_CLOSE => {
+            let is_in_use = entry.labels & (LABEL_REVIVED | LABEL_LATER_FIN) != 0;
+            // A RST between the previous correction's dump and its update leaves a longer timeout.
+            (is_in_use || entry.timeout > Some(timeouts.close)).then_some(ConnectionState::Closed)
         }
         _ => None,
     }
@@ -229,8 +239,10 @@ mod tests {
         let revived = LABELS_RESET | LABEL_REVIVED;
         assert_eq!(correction(revived, [0; 2]), Some((Some(TCP_CONNTRACK_ESTABLISHED), 86_400)));
         assert_eq!(correction(LABELS_RESET, [0; 2]), None);
-        assert_eq!(correction(revived | LABEL_ENDED, [0; 2]), None);
-        assert_eq!(correction(revived, [0, IP_CT_TCP_FLAG_CLOSE_INIT]), None);
+        let stays_closed = Some((None, TIMEOUTS.close));
+        assert_eq!(correction(revived | LABEL_ENDED, [0; 2]), stays_closed);
+        assert_eq!(correction(revived | LABEL_LATER_FIN, [0; 2]), stays_closed);
+        assert_eq!(correction(revived, [0, IP_CT_TCP_FLAG_CLOSE_INIT]), stays_closed);
     }
 
     #[test]

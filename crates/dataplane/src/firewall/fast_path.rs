@@ -15,8 +15,8 @@ use weft_nftables::expr::Rule;
 use weft_nftables::expr::queue::QueueExpression;
 use weft_nftables::fib;
 use weft_nftables::layout::signals::{
-    LABEL_BYPASSED, LABEL_CLIENT_RESET, LABEL_ENDED, LABEL_REVIVED, LABEL_SERVER_RESET,
-    LEARN_PRIORITY,
+    LABEL_BYPASSED, LABEL_CLIENT_RESET, LABEL_ENDED, LABEL_LATER_FIN, LABEL_REVIVED,
+    LABEL_SERVER_RESET, LEARN_PRIORITY,
 };
 use weft_proto::names::{BRIDGE, POD_GROUP};
 
@@ -78,7 +78,9 @@ pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
 fn add_label_rules(add: &mut AddRule<'_>) {
     let syn = || Rule::default().in_direction(false).has_tcp_flag(TCPHDR_SYN);
     add("after-reset", syn().add_label(LABEL_ENDED).verdict(NFT_RETURN, None));
-    add("after-reset", Rule::default().has_tcp_flag(TCPHDR_FIN).add_label(LABEL_ENDED));
+    add("after-reset", Rule::default().has_tcp_flag(TCPHDR_FIN).add_label(LABEL_LATER_FIN));
+    let reset_again = Rule::default().has_tcp_flag(TCPHDR_RST).has_label(LABEL_REVIVED);
+    add("eligible", reset_again.add_label(LABEL_ENDED));
     for (reply, reset) in [(false, LABEL_CLIENT_RESET), (true, LABEL_SERVER_RESET)] {
         let rst = Rule::default().has_tcp_flag(TCPHDR_RST).in_direction(reply);
         add("eligible", rst.add_label(reset).verdict(NFT_RETURN, None));

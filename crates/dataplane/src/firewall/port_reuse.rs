@@ -10,7 +10,9 @@ use std::time::Duration;
 use weft_netlink::uapi::{IPPROTO_TCP, TCPHDR_FIN, TCPHDR_RST};
 use weft_nftables::expr::queue::QueueExpression;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::layout::signals::{HANDOVER_QUEUE, LABEL_SERVER_RESET};
+use weft_nftables::layout::signals::{
+    HANDOVER_QUEUE, LABEL_CLIENT_RESET, LABEL_LATER_FIN, LABEL_SERVER_RESET,
+};
 use weft_nftables::types::{IPV4, IPV6, PORT, concat};
 use weft_proto::Family;
 
@@ -30,13 +32,19 @@ pub(super) const SETS: DynamicSets = DynamicSets {
 
 /// Adds the rules that remember the reset connections among those that pass `chain`.
 pub(super) fn add_rules(chain: &'static str, add: &mut AddRule<'_>) {
+    // The client goes on, so its RST was spurious. The following rules take precedence.
+    let revived = Rule::default().has_label(LABEL_CLIENT_RESET).in_direction(false);
+    add(chain, revived.lacks_label(LABEL_LATER_FIN).jump("forget"));
     add(chain, Rule::default().has_tcp_flag(TCPHDR_RST).in_direction(false).jump("remember"));
-    // Also remember a FIN after a spurious RST from the server, because conntrack may ignore it.
-    let closing = Rule::default().has_tcp_flag(TCPHDR_FIN).has_label(LABEL_SERVER_RESET);
-    add(chain, closing.jump("remember"));
+    // Also remember a FIN after a spurious RST, because conntrack may ignore it.
+    for reset in [LABEL_CLIENT_RESET, LABEL_SERVER_RESET] {
+        add(chain, Rule::default().has_tcp_flag(TCPHDR_FIN).has_label(reset).jump("remember"));
+    }
     for (family, set) in Family::ALL.into_iter().zip(SETS.specs) {
-        let tcp = Rule::default().family(family).l4proto(IPPROTO_TCP);
-        add("remember", tcp.load_original_endpoints(family).update_set(set.name, REG));
+        let key =
+            || Rule::default().family(family).l4proto(IPPROTO_TCP).load_original_endpoints(family);
+        add("remember", key().update_set(set.name, REG));
+        add("forget", key().delete_from_set(set.name, REG, None));
     }
 }
 

@@ -114,6 +114,8 @@ pub struct Update {
     pub clear_labels: u128,
     /// The `IP_CT_TCP_FLAG_*` bits to clear in both directions. Other protocols ignore them.
     pub clear_tcp_flags: u8,
+    /// The bits to set in both directions.
+    pub set_tcp_flags: u8,
     /// The new `TCP_CONNTRACK_*` state, if it changes.
     pub tcp_state: Option<u8>,
 }
@@ -126,7 +128,11 @@ impl Update {
                 if let Some(state) = self.tcp_state {
                     w.attr_u8(CTA_PROTOINFO_TCP_STATE, state);
                 }
-                write_tcp_flags(w, [0; 2], self.clear_tcp_flags);
+                write_tcp_flags(
+                    w,
+                    [self.set_tcp_flags; 2],
+                    self.clear_tcp_flags | self.set_tcp_flags,
+                );
             });
         });
         if let Some(mark) = self.mark {

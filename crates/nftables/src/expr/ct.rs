@@ -140,6 +140,11 @@ impl Rule {
         self.load_ct(NFT_CT_LABELS).mask(REG, &label.to_ne_bytes()).differs(REG, &[0; 16])
     }
 
+    /// Matches if the connection does not have this conntrack label.
+    pub fn lacks_label(self, label: u128) -> Self {
+        self.load_ct(NFT_CT_LABELS).mask(REG, &label.to_ne_bytes()).equals(REG, &[0; 16])
+    }
+
     /// Adds a conntrack label; a rule cannot remove one. Has no effect on a connection that began
     /// while no rule used labels.
     pub fn add_label(self, label: u128) -> Self {

@@ -30,9 +30,11 @@ signals! {
     /// Conntrack label: the sender of a TCP RST has sent something else since. Either the RST was
     /// spurious, or a new connection reuses the entry.
     LABEL_REVIVED: u128 = 1 << 123;
-    /// Conntrack label: a SYN or a FIN has followed a RST, so that connection is over even if the RST
-    /// was spurious.
+    /// Conntrack label: a client's SYN has followed a RST, or another RST has followed
+    /// [`LABEL_REVIVED`]. The connection is then over, even if the first RST was spurious.
     LABEL_ENDED: u128 = 1 << 124;
+    /// Conntrack label: a FIN has followed a RST.
+    LABEL_LATER_FIN: u128 = 1 << 125;
 
     /// The netfilter queue in which packets wait until the agent has created or deleted their
     /// conntrack entry.

@@ -55,6 +55,8 @@ pub(super) struct History<'a> {
     target: SocketAddr,
     listeners: Vec<TcpListener>,
     connection: Option<Connection>,
+    /// Whether a RST was forged for the latest connection.
+    has_forged_reset: bool,
     records: Vec<Record>,
 }
 
@@ -76,7 +78,16 @@ impl<'a> History<'a> {
         for (netns, address) in servers.iter().filter(|_| !setup.udp) {
             listeners.push(netns.run(|| TcpListener::bind(address))??);
         }
-        Ok(Self { plan, client, servers, target, listeners, connection: None, records: Vec::new() })
+        Ok(Self {
+            plan,
+            client,
+            servers,
+            target,
+            listeners,
+            connection: None,
+            has_forged_reset: false,
+            records: Vec::new(),
+        })
     }
 
     pub(super) fn into_records(self) -> Vec<Record> {
@@ -128,6 +139,7 @@ impl<'a> History<'a> {
         let outcome = match (action, self.connection.take()) {
             (Action::Connect, previous) => {
                 drop(previous);
+                self.has_forged_reset = false;
                 if self.plan.setup.udp {
                     self.connect_udp(timeout)?
                 } else {
@@ -140,6 +152,7 @@ impl<'a> History<'a> {
                     (action, &connection)
                 {
                     forge_reset(self.namespace_of(&ends[side as usize])?, &ends[side as usize])?;
+                    self.has_forged_reset = true;
                 }
                 perform_action(connection, action, self.records.len(), timeout).map(|connection| {
                     self.connection = connection;
@@ -149,7 +162,9 @@ impl<'a> History<'a> {
             (_, None) => Err(ErrorKind::NotConnected.into()),
         };
         // The conntrack state of a broken connection depends on timing, so its port is not reused.
+        // Even without the fast path, so does the effect of a server's RST after a forged one.
         if outcome.is_err()
+            || self.has_forged_reset && action == Action::Reset(Side::Server)
             || matches!(action, Action::AwaitDenial | Action::NextPort | Action::Refuse(_))
         {
             let port = self.client.1.port();
