@@ -26,10 +26,11 @@ pub(crate) fn fast_path(cluster: &KubeCluster) -> Result<String> {
     let family = cluster.families()[0];
     let (at, via) =
         (to.pod.at(family, BULK_PORT)?, Service::fetch(cluster, "single")?.at(family, BULK_PORT)?);
-    // The client's node does the DNAT, and so keeps the connection on the slow path.
-    let node = cluster.node_named(&to.pod.node)?.netns();
+    // The client's node does the DNAT.
+    let nodes = [cluster.node_named(&from.pod.node)?, cluster.node_named(&to.pod.node)?];
     let conntrack_bytes = || -> Result<usize> {
-        let table = node.exec(&["cat", "/proc/net/nf_conntrack"])?;
+        let tables = nodes.iter().map(|node| node.netns().exec(&["cat", "/proc/net/nf_conntrack"]));
+        let table = tables.collect::<Result<String>>()?;
         let counts = table.split_whitespace().filter_map(|word| word.strip_prefix("bytes="));
         Ok(counts.filter_map(|count| count.parse::<usize>().ok()).sum())
     };
@@ -42,7 +43,7 @@ pub(crate) fn fast_path(cluster: &KubeCluster) -> Result<String> {
         let state = NodeAgent(node).status()?.dataplane.fast_path;
         ensure!(state == "on", "{}: {state}", node.name());
     }
-    Ok("on for every node; a transfer through a service uses it".to_owned())
+    Ok("on for every node; a transfer through a service uses it on both nodes".to_owned())
 }
 
 pub(crate) fn commands(cluster: &KubeCluster) -> Result<String> {
