@@ -294,21 +294,29 @@ fn a_packet_above_the_pod_mtu_takes_the_slow_path() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_datagram_above_those_that_the_slow_path_has_delivered_takes_the_slow_path() {
-    for first_packet in [false, true] {
-        for_each_flow_with(Config { first_packet, ..CONFIG }, &[UDP], |node, packet| {
-            node.insert(&Entry::new(packet, POD));
-            assert_delivered(node, &packet.with_ip_len(1010));
-            assert_slow_path(node, &packet.with_ip_len(1011));
-            node.insert(&Entry::new(packet, POD).with_max_datagram_len(1200));
-            assert_delivered(node, &packet.with_ip_len(1200));
-            assert_slow_path(node, &packet.with_ip_len(1201));
-            let batch = packet.with_ip_len(3000);
-            let gso_size = (1200 - (3000 - batch.payload.len())) as u32;
-            let skb = Skb { gso_size, ..Skb::default() };
-            assert!(node.run(Program::Forward, &batch.bytes(), &skb).redirect.is_some());
-            assert_slow_path_with(node, &batch, &Skb { gso_size: gso_size + 1, ..skb });
-        });
-    }
+    check_datagram_sizes(CONFIG);
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn the_first_packet_programs_check_the_size_of_datagrams_too() {
+    check_datagram_sizes(Config { first_packet: true, ..CONFIG });
+}
+
+fn check_datagram_sizes(config: Config) {
+    for_each_flow_with(config, &[UDP], |node, packet| {
+        node.insert(&Entry::new(packet, POD));
+        assert_delivered(node, &packet.with_ip_len(1010));
+        assert_slow_path(node, &packet.with_ip_len(1011));
+        node.insert(&Entry::new(packet, POD).with_max_datagram_len(1200));
+        assert_delivered(node, &packet.with_ip_len(1200));
+        assert_slow_path(node, &packet.with_ip_len(1201));
+        let batch = packet.with_ip_len(3000);
+        let gso_size = (1200 - (3000 - batch.payload.len())) as u32;
+        let skb = Skb { gso_size, ..Skb::default() };
+        assert!(node.run(Program::Forward, &batch.bytes(), &skb).redirect.is_some());
+        assert_slow_path_with(node, &batch, &Skb { gso_size: gso_size + 1, ..skb });
+    });
 }
 
 #[test]
