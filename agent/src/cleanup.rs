@@ -320,6 +320,7 @@ mod tests {
             pod: pod.map(Into::into),
             uid: None,
             origin: None,
+            mac: None,
         };
         assert_eq!(stranded_pods_message(&[]), None);
         let message =

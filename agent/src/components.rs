@@ -26,6 +26,7 @@ use weft_pods::leave::has_leave_marker;
 use weft_pods::{own_address, policy, sweep};
 use weft_proto::id::NodeId;
 use weft_proto::names;
+use weft_proto::wire::v1::NETWORKS_CAPABILITY;
 use weft_takeover::{TakeoverRecord, coordination};
 
 pub(crate) fn dataplane_config(
@@ -87,7 +88,7 @@ pub(crate) fn mesh_config(
         targets: boot.targets.clone(),
         conn_limit: config.conn_limit,
         underlay,
-        software: env!("CARGO_PKG_VERSION").to_owned(),
+        software: format!("{}+{NETWORKS_CAPABILITY}", env!("CARGO_PKG_VERSION")),
         mtu,
         quarantine: config.quarantine,
         duplicate: duplicate::load_marker(&config.state_dir),

@@ -1,5 +1,6 @@
 //! Prefix arithmetic that is shared by IPv4 and IPv6.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -80,6 +81,12 @@ impl Span {
         (self.start + skip, self.last() - skip)
     }
 
+    /// Like [`Self::host_range`], for a named network: also excludes the first two addresses, which
+    /// container engines treat as the network's and the gateway's. The result may be empty.
+    pub(crate) fn container_range(self) -> (u128, u128) {
+        (self.start.saturating_add(2), self.host_range().1)
+    }
+
     pub(crate) fn has_address(self, family: Family, number: u128) -> bool {
         self.family == family && self.start <= number && number <= self.last()
     }
@@ -133,6 +140,15 @@ impl Span {
             bits = bits.checked_sub(1)?;
         }
     }
+}
+
+/// Returns the span that contains an address, out of a set of disjoint spans.
+pub(crate) fn span_containing(
+    spans: &BTreeSet<Span>,
+    (family, number): (Family, u128),
+) -> Option<Span> {
+    let below = spans.range(..=Span { family, start: number, bits: u8::MAX }).next_back();
+    below.copied().filter(|span| span.has_address(family, number))
 }
 
 /// Returns true if the prefix's address has no host bits set.

@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod flows;
 pub mod load_balancer;
 pub mod multicast;
+pub mod named_networks;
 pub mod network;
 pub mod policy;
 pub mod reason;
@@ -19,6 +20,7 @@ pub mod services;
 pub mod takeover;
 pub mod workloads;
 pub use cluster::{ClusterStatus, NodeSummary};
+pub use named_networks::{JoinNetwork, NetworkInfo, NetworkRequest, NetworkUser};
 pub use policy::{
     PolicyDeniedPort, PolicyDirection, PolicyPod, PolicyProblem, PolicySource, PolicyStatus,
     PolicyTable,
@@ -51,6 +53,9 @@ pub struct AttachRequest {
     /// The `name` in the CNI network configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
+    /// Takes the addresses from a named network, instead of the default pod network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named_network: Option<NetworkRequest>,
 }
 
 /// One host port (CNI capability `portMappings`).
@@ -104,6 +109,10 @@ pub struct Attachment {
     /// addresses toward the pod.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<IpAddr>,
+    /// The subnets of the requested named network. An agent of an earlier version ignores that
+    /// request, and leaves this empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subnets: Vec<IpNet>,
 }
 
 /// One lease in the response to `GET /v1/attachments`, which lists all leases of this node.
@@ -132,6 +141,12 @@ pub struct LeaseInfo {
     /// See [`AttachRequest::network`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
+    /// See [`NetworkRequest::mac`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
+    /// See [`NetworkRequest::names`]. They are in lowercase.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
 }
 
 /// Body of `POST /v1/gc`, which releases all attachments of one network except those listed.

@@ -27,6 +27,8 @@ const ALIAS_TAG: &str = "weft1";
 /// Prefix of the last word of a host-side veth's alias (`IFLA_IFALIAS`) if the previous CNI plugin
 /// created the veth. That word encodes the [`Origin`].
 const ORIGIN_PREFIX: &str = "was=";
+/// Prefix of the last word of an alias if the container's MAC address was requested.
+const MAC_PREFIX: &str = "mac=";
 /// Appended to a pod name that may have been truncated. It never occurs in a real name.
 pub const TRUNCATION_MARK: char = '…';
 
@@ -56,7 +58,7 @@ impl Origin {
 }
 
 /// The contents of a host-side veth's alias, from which a lost lease store can be rebuilt. The
-/// format is `weft1 CONTAINER IFNAME ADDR[,ADDR] [NAMESPACE/POD [UID]] [was=…]`.
+/// format is `weft1 CONTAINER IFNAME ADDR[,ADDR] [NAMESPACE/POD [UID]] [was=…|mac=…]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alias {
     /// Identifies the attachment.
@@ -70,6 +72,9 @@ pub struct Alias {
     pub uid: Option<String>,
     /// Set if the previous CNI plugin created the interface.
     pub origin: Option<Origin>,
+    /// The MAC address that was requested for the container's interface. Never set together with
+    /// `origin`.
+    pub mac: Option<[u8; 6]>,
 }
 
 impl Alias {
@@ -84,7 +89,8 @@ impl Alias {
             addresses.join(",")
         );
         let origin = self.origin.as_ref().map(|origin| format!(" {}", origin.to_text()));
-        let max_len = MAX_ALIAS_LEN - origin.as_ref().map_or(0, String::len).min(MAX_ALIAS_LEN);
+        let suffix = origin.or(self.mac.map(|mac| format!(" {MAC_PREFIX}{}", format_mac(mac))));
+        let max_len = MAX_ALIAS_LEN - suffix.as_ref().map_or(0, String::len).min(MAX_ALIAS_LEN);
         if text.len() > max_len {
             return None;
         }
@@ -103,18 +109,21 @@ impl Alias {
                 text.extend([" ", &uid]);
             }
         }
-        text.extend(origin);
+        text.extend(suffix);
         Some(text)
     }
 
     /// Parses the alias (`IFLA_IFALIAS`) of a host-side veth. Returns `None` if weft did not write
     /// it.
     pub fn parse(text: &str) -> Option<Self> {
-        let (rest, origin) = match text.rsplit_once(' ') {
+        let (rest, origin, mac) = match text.rsplit_once(' ') {
             Some((rest, last)) if last.starts_with(ORIGIN_PREFIX) => {
-                (rest, Some(Origin::parse(last)?))
+                (rest, Some(Origin::parse(last)?), None)
             }
-            _ => (text, None),
+            Some((rest, last)) if last.starts_with(MAC_PREFIX) => {
+                (rest, None, Some(parse_mac(&last[MAC_PREFIX.len()..])?))
+            }
+            _ => (text, None, None),
         };
         let mut words = rest.split(' ');
         if words.next() != Some(ALIAS_TAG) {
@@ -132,7 +141,7 @@ impl Alias {
             pod.push(TRUNCATION_MARK);
         }
         let uid = words.next().filter(|w| !w.is_empty()).map(str::to_owned);
-        Some(Self { key: AttachmentKey { container_id, ifname }, addresses, pod, uid, origin })
+        Some(Self { key: AttachmentKey { container_id, ifname }, addresses, pod, uid, origin, mac })
     }
 }
 
@@ -149,6 +158,7 @@ mod tests {
             pod: Some(name.clone()),
             uid: Some("1d2c".into()),
             origin: None,
+            mac: None,
         };
         let text = alias.to_text().unwrap();
         assert_eq!(text.len(), MAX_ALIAS_LEN);
@@ -178,6 +188,8 @@ mod tests {
             assert!(text.len() <= MAX_ALIAS_LEN && back.origin == taken.origin, "{text}");
             assert_eq!((back.pod.is_some(), back.uid), (taken.pod.is_some(), taken.uid));
         }
+        let with_mac = Alias { pod: None, uid: None, mac: Some(origin.mac), ..alias.clone() };
+        assert_eq!(Alias::parse(&with_mac.to_text().unwrap()), Some(with_mac));
         let with_id_len = |length| Alias {
             key: AttachmentKey { container_id: "a".repeat(length), ..alias.key.clone() },
             ..alias.clone()

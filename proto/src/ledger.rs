@@ -94,6 +94,56 @@ pub enum Op {
         /// The new range.
         range: IpNet,
     },
+    /// Registers a user of a named network, and creates the network if it does not exist. This
+    /// command and the following ones may only be proposed if every member can execute them.
+    JoinNetwork {
+        /// The user's node.
+        node: NodeId,
+        /// Name of the user, unique on its node.
+        user: String,
+        /// Name of the network.
+        name: String,
+        /// At most one per family, inside the ranges. They must equal an existing network's.
+        subnets: Vec<IpNet>,
+        /// It must equal an existing network's.
+        isolation: Isolation,
+    },
+    /// Unregisters users of a named network. With its last user there, `node` loses its blocks in
+    /// the network. The network is deleted if it has no user left.
+    LeaveNetwork {
+        /// The users' node.
+        node: NodeId,
+        /// Name of the user, or `None` for all users on the node.
+        user: Option<String>,
+        /// Name of the network.
+        name: String,
+    },
+    /// Assigns one address of a network without isolation to `node`, without the consent of its
+    /// owner and regardless of quarantine.
+    Reassign {
+        /// New owner.
+        node: NodeId,
+        /// The address.
+        address: IpAddr,
+        /// The owner, or the former owner of a quarantined address, that the proposer knows to have
+        /// stopped using it.
+        from: NodeId,
+        /// The command is rejected if the address was assigned after this position.
+        as_of: u64,
+    },
+}
+
+/// Which traffic may enter and leave a named network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Isolation {
+    /// The network only reserves addresses. Its attachments are part of the default pod network.
+    None,
+    /// Connections from outside the network, and to the rest of the pod CIDR, are dropped, unless
+    /// they use a published port or a Service.
+    Isolated,
+    /// Nothing is forwarded into or out of the network.
+    Internal,
 }
 
 /// A part of a pod CIDR, and the node that owns it.
@@ -110,14 +160,14 @@ pub struct Block {
 /// The result of one command. Every retry of the command gets the same outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// `Bootstrap`, `Release`, `Evict` or `Grow` succeeded.
+    /// A command that neither adds a member nor assigns blocks succeeded.
     Done,
     /// `Join` succeeded: the node is a member of this cluster.
     Joined {
         /// The cluster.
         cluster: ClusterId,
     },
-    /// `Acquire`, `Claim` or `Transfer` succeeded: these blocks now belong to the (new) owner.
+    /// `Acquire`, `Claim`, `Transfer` or `Reassign` succeeded: these blocks now belong to the (new) owner.
     Granted(Vec<Block>),
     /// The command was rejected and changed nothing.
     #[serde(rename = "Refused")]
@@ -201,6 +251,9 @@ pub enum Rejection {
     /// The command is invalid (no ranges, a count of zero, a name that is too long).
     #[error("bad request: {0}")]
     Bad(String),
+    /// The command conflicts with a named network, or the network conflicts with the ledger.
+    #[error("{0}")]
+    Network(String),
 }
 
 fn owner_text(owner: &Option<NodeId>) -> String {

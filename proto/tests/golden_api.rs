@@ -42,6 +42,7 @@ fn plugin_requests_and_responses_are_frozen() {
             port_mappings: vec![port.clone()],
             wait_ms: Some(5),
             network: Some("weft".into()),
+            named_network: None,
         },
         r#"{"container_id":"c1","ifname":"eth0","netns":"/var/run/netns/x","args":{"K8S_POD_NAME":"p"},"port_mappings":[{"hostPort":8080,"containerPort":80,"protocol":"tcp","hostIP":"192.0.2.1"}],"wait_ms":5,"network":"weft"}"#,
     );
@@ -61,6 +62,7 @@ fn plugin_requests_and_responses_are_frozen() {
         hairpin: true,
         existing: false,
         sources: vec!["10.47.255.254".parse().unwrap()],
+        subnets: Vec::new(),
     };
     assert_frozen(
         &attachment,
@@ -87,6 +89,8 @@ fn plugin_requests_and_responses_are_frozen() {
             host_ifname: "weft0123456789a".into(),
             port_mappings: vec![port],
             network: Some("weft".into()),
+            mac: None,
+            names: Vec::new(),
         },
         r#"{"container_id":"c1","ifname":"eth0","addresses":["10.32.0.5"],"pod":"default/p","uid":"u","since_ms":7,"host_ifname":"weft0123456789a","port_mappings":[{"hostPort":8080,"containerPort":80,"protocol":"tcp","hostIP":"192.0.2.1"}],"network":"weft"}"#,
     );
@@ -132,6 +136,7 @@ fn interface_alias_format_is_frozen() {
         pod: Some("default/p".into()),
         uid: Some("u".into()),
         origin: None,
+        mac: None,
     };
     let text = "weft1 c1 eth0 10.32.0.5,fd00::5 default/p u";
     assert_eq!(alias.to_text().as_deref(), Some(text), "{FAILURE_HINT}");

@@ -158,6 +158,7 @@ pub(crate) async fn wire(
         cluster: Arc::new(wiring.cluster_admin(&pods, overlay)),
         attachments: pods.attachments,
         addresses: pods.weave_ipam,
+        networks: Some(pods.networks),
         migration: Arc::new(Coordinator(reporter)),
         diagnostics,
         services: optional.services.map(|proxy| proxy as Arc<dyn ServiceBackend>),

@@ -32,6 +32,7 @@ pub(crate) fn run(
         port_mappings: conf.port_mappings.clone(),
         wait_ms: None,
         network: Some(conf.name.clone()),
+        named_network: None,
     };
     let attachment = agent.attach(request)?;
     let prepared = early.finish();
@@ -86,6 +87,7 @@ fn wire(
         pod,
         uid,
         origin: None,
+        mac: None,
     };
     let wiring = Wiring {
         key: &env.key,

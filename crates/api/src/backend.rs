@@ -16,8 +16,8 @@ use weft_policy::explain::{ExplainQuery, Explanation};
 use weft_proto::api::flows::Flows;
 use weft_proto::api::services::ServiceList;
 use weft_proto::api::{
-    AttachRequest, Attachment, ClusterStatus, GcReply, GcRequest, LeaseInfo, NodeTakeover,
-    Readiness, Status,
+    AttachRequest, Attachment, ClusterStatus, GcReply, GcRequest, JoinNetwork, LeaseInfo,
+    NetworkInfo, NodeTakeover, Readiness, Status,
 };
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::settings::Takeover;
@@ -43,6 +43,8 @@ pub struct Backends {
     pub migration: Arc<dyn MigrationBackend>,
     /// The diagnostic commands.
     pub diagnostics: Arc<dyn DiagnosticsBackend>,
+    /// Named networks. `None` while the agent is starting.
+    pub networks: Option<Arc<dyn NetworkBackend>>,
     /// The service proxy, or `None` if it is not running.
     pub services: Option<Arc<dyn ServiceBackend>>,
     /// The data source of the web UI, or `None` while the agent is starting.
@@ -67,6 +69,7 @@ impl Backends {
             cluster: backend.clone(),
             migration: backend.clone(),
             diagnostics: backend.clone(),
+            networks: None,
             services: None,
             observer: None,
         }
@@ -113,6 +116,23 @@ pub trait AttachmentBackend: Send + Sync + 'static {
 
     /// Returns all leases of this node.
     fn leases(&self) -> Vec<LeaseInfo>;
+}
+
+/// Manages this node's users of named networks.
+pub trait NetworkBackend: Send + Sync + 'static {
+    /// Returns all networks of the cluster, sorted by name.
+    fn list(&self) -> Result<Vec<NetworkInfo>, BackendError>;
+
+    /// Registers a user, and creates the network if it does not exist.
+    fn join(
+        &self,
+        name: String,
+        user: String,
+        request: JoinNetwork,
+    ) -> BoxFuture<'_, Result<NetworkInfo, BackendError>>;
+
+    /// Unregisters one user, or all users on this node.
+    fn leave(&self, name: String, user: Option<String>) -> BoxFuture<'_, Result<(), BackendError>>;
 }
 
 /// Weave Net's IPAM API, which allocates addresses without creating interfaces.

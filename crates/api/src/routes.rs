@@ -11,7 +11,7 @@ use axum::routing::{delete, get, post, put};
 use crate::guard::guard;
 use crate::response::{method_not_allowed, not_found};
 use crate::state::Api;
-use crate::{diagnose, policy, probes, services, ui, v1, weave};
+use crate::{diagnose, networks, policy, probes, services, ui, v1, weave};
 
 /// Returns the router for the read-only status listener.
 pub(crate) fn read_only(api: Arc<Api>) -> Router {
@@ -43,6 +43,12 @@ pub(crate) fn all(api: Arc<Api>) -> Router {
         .route("/peer/{name}", delete(weave::remove_peer))
         .route("/v1/attachments", post(v1::attach).get(v1::leases))
         .route("/v1/attachments/{container_id}/{ifname}", get(v1::attachment).delete(v1::detach))
+        .route("/v1/networks", get(networks::list))
+        .route("/v1/networks/{name}", get(networks::get).delete(networks::remove_users))
+        .route(
+            "/v1/networks/{name}/users/{user}",
+            put(networks::join).delete(networks::remove_user),
+        )
         .route("/v1/gc", post(v1::gc))
         .route("/v1/ready", get(v1::ready))
         .route("/v1/status", get(v1::status))

@@ -71,6 +71,7 @@ pub(crate) fn route_label(path: &str) -> &'static str {
         "/v1/diagnose",
         "/v1/takeover",
         "/v1/network",
+        "/v1/networks",
         "/v1/node",
         "/v1/flows",
         "/v1/map",

@@ -40,6 +40,9 @@ pub(crate) fn command() -> Command {
             with_config_flags(sub, |var| CLIENT_VARS.contains(&var))
         })
     });
+    command = command.mut_subcommand("network", |network| {
+        network.mut_subcommands(|sub| with_config_flags(sub, |var| CLIENT_VARS.contains(&var)))
+    });
     for name in FULL_CONFIG_COMMANDS {
         command = command
             .mut_subcommand(name, |sub| with_config_flags(sub, |_| true).after_help(CONFIG_HELP));

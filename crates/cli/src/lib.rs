@@ -9,6 +9,7 @@ mod explain;
 mod flows;
 mod load_balancer;
 mod manifests;
+mod networks;
 mod out;
 mod policy;
 mod preflight;
@@ -182,6 +183,7 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Forget { targets, output } => {
             into_exit_code(remote::forget(client, &targets, output.output))
         }
+        Cmd::Network { action } => into_exit_code(networks::run(client, action)),
         Cmd::Grow { range, dry_run, output } => {
             into_exit_code(remote::grow(client, &range, dry_run, output.output))
         }

@@ -134,6 +134,11 @@ pub enum Cmd {
         #[command(subcommand)]
         ask: PolicyCmd,
     },
+    /// List, create and remove named networks for containers
+    Network {
+        #[command(subcommand)]
+        action: NetworkCmd,
+    },
     /// Evict dead nodes, so that their IP addresses can be reused
     ///
     /// Run it once, on any other node. The addresses become available after QUARANTINE.
@@ -264,6 +269,38 @@ pub enum Cmd {
     },
 }
 
+/// The subcommands of `network`.
+#[derive(Debug, Subcommand)]
+pub enum NetworkCmd {
+    /// List the named networks of the cluster
+    Ls {
+        #[command(flatten)]
+        output: OutputArg,
+    },
+    /// Create a network, or use an existing one on this node
+    ///
+    /// Docker and podman do this themselves. Run it on each node for other container runtimes.
+    Create {
+        /// Name of the network, the same on every node
+        name: String,
+        /// CIDR inside the pod CIDR, at most one per IP family; optional if the network exists
+        #[arg(long, value_name = "CIDR")]
+        subnet: Vec<String>,
+        /// Block all traffic into and out of the network
+        #[arg(long)]
+        internal: bool,
+        #[command(flatten)]
+        output: OutputArg,
+    },
+    /// Stop using a network on this node, and delete it if no other node uses it
+    Rm {
+        /// Name of the network
+        name: String,
+        #[command(flatten)]
+        output: OutputArg,
+    },
+}
+
 /// Subcommands of `agent policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCmd {
@@ -313,6 +350,7 @@ impl Cmd {
             Self::Policy { .. } => "evaluating flows and policies",
             Self::Rmpeer { .. } => "checking the node and contacting the voters",
             Self::Grow { .. } => "checking the CIDR and contacting the voters",
+            Self::Network { .. } => "querying the agent",
             Self::Recover { .. } => "contacting the voters",
             _ => return None,
         })
@@ -335,6 +373,7 @@ impl Cmd {
             | Self::Policy { .. }
             | Self::Version { .. } => true,
             Self::Rmpeer { dry_run, .. } | Self::Grow { dry_run, .. } => *dry_run,
+            Self::Network { action } => matches!(action, NetworkCmd::Ls { .. }),
             Self::Takeover { check, dry_run, .. } => *check || *dry_run,
             _ => false,
         }

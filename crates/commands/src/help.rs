@@ -5,7 +5,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Inspect", &["status", "flows", "ui", "services", "ps", "config"]),
     ("Diagnose", &["preflight", "test", "trace", "policy", "capture", "explain", "report"]),
-    ("Change the cluster", &["takeover", "grow", "rmpeer", "recover"]),
+    ("Change the cluster", &["takeover", "grow", "network", "rmpeer", "recover"]),
     ("Manage a node", &["run", "connect", "forget", "api-vip", "cleanup"]),
     ("Other", &["import-metallb", "lab", "completion", "version"]),
 ];

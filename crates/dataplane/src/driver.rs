@@ -394,6 +394,7 @@ impl Driver {
     fn apply_intent(&mut self, intent: &Arc<Intent>) -> Result<(), DataplaneError> {
         let similar = self.target.intent.as_ref().filter(|old| {
             old.ranges == intent.ranges
+                && old.isolated == intent.isolated
                 && old.own_addresses == intent.own_addresses
                 && old.blocks == intent.blocks
                 && old.defer_removals == intent.defer_removals
@@ -515,6 +516,7 @@ impl Driver {
             let own = explicit_node_addresses(&self.cache.observed, &intent.own_addresses);
             self.target.ruleset = build_ruleset(RulesetParams {
                 ranges: &intent.ranges,
+                isolated: &intent.isolated,
                 host_ports: self.cache.has_port_chains,
                 node_addresses: own.as_deref(),
                 overlay: overlay_ipv4(&self.target.desired),

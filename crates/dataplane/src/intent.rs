@@ -27,9 +27,20 @@ pub struct Intent {
     pub peers: Arc<BTreeMap<NodeId, PeerIntent>>,
     /// Attachments of this node.
     pub pods: BTreeMap<AttachmentKey, PodIntent>,
+    /// The subnets of the isolated networks that have users or attachments on this node.
+    pub isolated: Vec<IsolatedSubnet>,
     /// While true, objects are added and changed but not removed, except those that reject packets.
     /// Set after startup until all peers and leases are known.
     pub defer_removals: bool,
+}
+
+/// A subnet of a named network that is isolated from the rest of the pod CIDR.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IsolatedSubnet {
+    /// The subnet.
+    pub subnet: IpNet,
+    /// Whether it is also isolated from everything outside the pod CIDR.
+    pub is_internal: bool,
 }
 
 /// The routing part of the desired state ([`Intent`]): the pod CIDRs, which node owns which block

@@ -47,6 +47,8 @@ pub struct Link {
     pub up: bool,
     /// Up, with the lower layer (cable, switch port or parent device) up too.
     pub carrier: bool,
+    /// Whether the link has the flag `NOARP`.
+    pub no_arp: bool,
     /// Parsed interface alias, if weft set it.
     pub alias: Option<Alias>,
     /// Whether the link has a master device, such as a bridge.
@@ -487,6 +489,7 @@ impl Link {
             has_master: false,
             group: 0,
             conf: DevConf { forwards: true, ..DevConf::default() },
+            no_arp: false,
         }
     }
 }

@@ -72,7 +72,7 @@ pub fn link_named(route: &mut NetlinkSocket, name: &str) -> Result<Option<Link>,
 
 pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
     let link = route::Link::parse(payload)?;
-    let route::Link { index, mac, mtu, up, carrier, group, conf, .. } = link;
+    let route::Link { index, mac, mtu, up, carrier, no_arp, group, conf, .. } = link;
     let kind = match link.vxlan {
         // A device with a foreign VNI gets port 0, so that it never matches weft's own.
         Some(route::Vxlan { vni, port, external, .. }) => {
@@ -83,7 +83,10 @@ pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
         None => LinkKind::Other(link.kind),
     };
     let (alias, has_master) = (Alias::parse(&link.alias), link.master.is_some());
-    Some((link.name, Link { index, kind, mac, mtu, up, carrier, alias, has_master, group, conf }))
+    Some((
+        link.name,
+        Link { index, kind, mac, mtu, up, carrier, no_arp, alias, has_master, group, conf },
+    ))
 }
 
 fn read_neighbors(

@@ -368,7 +368,8 @@ fn plan_pod_wiring(
                 deferred.push(Op::SetSysctl(accept_ra_path(name), "0".to_owned()));
             }
             let veth = HostVeth {
-                mac: bridge.mac,
+                // With NOARP, a container addresses all frames to its own MAC.
+                mac: if link.no_arp { pod.mac } else { bridge.mac },
                 local_net: pod.local_net,
                 answers_arp: origin.is_some(),
             };

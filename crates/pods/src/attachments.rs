@@ -19,6 +19,9 @@ use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 use weft_proto::{Family, names};
 
+use crate::claims::AddressClaims;
+use crate::network_addresses::{AddressSource, add_identity, plan_addresses};
+use crate::networks::{Networks, not_used_error};
 use crate::publisher::IntentPublisher;
 use crate::{policy, sweep};
 
@@ -32,6 +35,8 @@ pub(crate) struct Attachments {
     pub(crate) policy: Option<EngineHandle>,
     pub(crate) conditions: Arc<Conditions>,
     pub(crate) publisher: Arc<IntentPublisher>,
+    pub(crate) claims: Arc<AddressClaims>,
+    pub(crate) networks: Arc<Networks>,
 }
 
 impl Attachments {
@@ -48,23 +53,31 @@ impl Attachments {
             return Err(BackendError::NotReady(why));
         }
         let key = &request.key;
-        let metadata = Self::lease_metadata(&request);
+        let metadata = Self::lease_metadata(&request)?;
+        let _membership_guard = match &request.named_network {
+            Some(network) => Some(self.networks.prevent_leaving(&network.name).await?),
+            None => None,
+        };
+        let held = self.ipam.lease(key).map(|lease| lease.addresses).unwrap_or_default();
+        let (sources, subnets) = self.address_sources(&request, &held)?;
         self.release_old_sandboxes(key, &metadata).await;
         let timeout = request.wait_ms.map_or(names::ADD_TIMEOUT, Duration::from_millis);
         let deadline = tokio::time::Instant::now() + timeout.min(names::ADD_TIMEOUT);
         let mut guard =
             AllocationGuard { attachments: self, key: key.clone(), allocated: Vec::new() };
         let mut addresses = Vec::new();
-        let mut existing = true;
-        for family in self.publisher.families() {
+        for source in sources {
             let remaining = deadline.saturating_duration_since(tokio::time::Instant::now());
-            let (address, existed) =
-                self.ipam.allocate(key, family, None, &metadata, remaining).await?;
-            if !existed {
+            let address = self.claims.lease_from(source, key, &metadata, remaining).await?;
+            if !held.contains(&address) {
                 guard.allocated.push(address);
-                existing = false;
             }
             addresses.push(address);
+        }
+        let existing = guard.allocated.is_empty();
+        if request.named_network.is_some() {
+            // An earlier request may have leased the other family.
+            addresses = [held, guard.allocated.clone()].concat();
         }
         self.ipam.update_metadata(key, &metadata)?;
         // The addresses that are known at this point are in the kernel once the data plane has
@@ -82,7 +95,7 @@ impl Attachments {
         Ok(Attachment {
             key: request.key,
             host_ifname: metadata.host_ifname,
-            mac: names::format_mac(names::pod_mac(first)),
+            mac: metadata.mac.unwrap_or_else(|| names::format_mac(names::pod_mac(first))),
             addresses,
             bridge: names::BRIDGE.to_owned(),
             gateway_mac: names::format_mac(names::bridge_mac(&self.config.node_name)),
@@ -91,20 +104,43 @@ impl Attachments {
             ranges,
             hairpin: true,
             existing,
+            subnets,
         })
     }
 
-    fn lease_metadata(request: &AttachRequest) -> LeaseMetadata {
+    /// Returns where the attachment's addresses come from, and the subnets of its named network.
+    /// `held` are the addresses that it already has.
+    fn address_sources(
+        &self,
+        request: &AttachRequest,
+        held: &[IpAddr],
+    ) -> Result<(Vec<AddressSource>, Vec<IpNet>), BackendError> {
+        let Some(request) = &request.named_network else {
+            let families = self.publisher.families().into_iter();
+            return Ok((families.map(AddressSource::Default).collect(), Vec::new()));
+        };
+        let ledger = self.consensus.ledger();
+        let network = ledger.network(&request.name).filter(|network| network.is_used_by(self.me));
+        let network = network.ok_or_else(|| not_used_error(&request.name))?;
+        Ok((plan_addresses(request, network, held)?, network.subnets.clone()))
+    }
+
+    fn lease_metadata(request: &AttachRequest) -> Result<LeaseMetadata, BackendError> {
         let arg = |name: &str| request.args.get(name).filter(|v| !v.is_empty());
         let pod = arg("K8S_POD_NAME")
             .map(|name| format!("{}/{name}", arg("K8S_POD_NAMESPACE").map_or("", String::as_str)));
-        LeaseMetadata {
+        let mut metadata = LeaseMetadata {
             pod,
             uid: arg("K8S_POD_UID").cloned(),
             host_ifname: names::host_ifname(&request.key.container_id, &request.key.ifname),
             port_mappings: request.port_mappings.clone(),
             network: request.network.clone(),
+            ..LeaseMetadata::default()
+        };
+        if let Some(network) = &request.named_network {
+            add_identity(network, &mut metadata)?;
         }
+        Ok(metadata)
     }
 
     /// Releases the leases that earlier sandboxes of the same pod still hold.

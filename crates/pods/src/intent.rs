@@ -1,18 +1,24 @@
 //! Pure functions that compute the data plane's intent from the routes and the leases.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weft_dataplane::intent::{Intent, PodIntent, Routes};
+use weft_dataplane::intent::{Intent, IsolatedSubnet, PodIntent, Routes};
 use weft_health::MAX_SETTLING_PERIOD;
+use weft_ipam::Ledger;
 use weft_proto::api::LeaseInfo;
-use weft_proto::names::pod_mac;
+use weft_proto::attachment::AttachmentKey;
+use weft_proto::id::NodeId;
+use weft_proto::ledger::Isolation;
+use weft_proto::names::{parse_mac, pod_mac};
 
 /// Returns the desired data plane state for the pod that holds a lease, or `None` if the lease has
 /// no interface.
 pub(crate) fn pod(lease: &LeaseInfo) -> Option<PodIntent> {
-    let mac = pod_mac(*lease.addresses.first()?);
+    let derived = pod_mac(*lease.addresses.first()?);
+    let mac = lease.mac.as_deref().and_then(parse_mac).unwrap_or(derived);
     (!lease.host_ifname.is_empty()).then(|| PodIntent {
         host_ifname: lease.host_ifname.clone(),
         mac,
@@ -35,14 +41,34 @@ pub fn intent<'a>(
         blocks: routes.blocks.clone(),
         peers: Arc::clone(&routes.peers),
         pods: leases.filter_map(|lease| Some((lease.key.clone(), pod(lease)?))).collect(),
+        isolated: Vec::new(),
         defer_removals: routes.is_incomplete && uptime < MAX_SETTLING_PERIOD,
     }
 }
 
+/// Returns the subnets that `node` must isolate: those of the networks that it uses. After it was
+/// removed and has rejoined, it may still have leases in others.
+pub(crate) fn isolated_subnets(
+    ledger: &Ledger,
+    node: NodeId,
+    leases: &BTreeMap<AttachmentKey, LeaseInfo>,
+) -> Vec<IsolatedSubnet> {
+    let mut isolated = Vec::new();
+    for (_, network) in ledger.networks() {
+        let mut addresses = leases.values().flat_map(|lease| &lease.addresses);
+        if network.isolation != Isolation::None
+            && (network.is_used_by(node) || addresses.any(|address| network.contains(*address)))
+        {
+            let is_internal = network.isolation == Isolation::Internal;
+            let subnets = network.subnets.iter();
+            isolated.extend(subnets.map(|&subnet| IsolatedSubnet { subnet, is_internal }));
+        }
+    }
+    isolated
+}
+
 #[cfg(test)]
 mod tests {
-    use weft_proto::attachment::AttachmentKey;
-
     use super::*;
 
     #[test]
@@ -56,6 +82,8 @@ mod tests {
             host_ifname: host.into(),
             port_mappings: vec![],
             network: None,
+            mac: None,
+            names: Vec::new(),
         };
         let leases = [lease("a", "wefta", "10.32.0.2"), lease("weave:expose", "", "10.32.0.3")];
         let own = vec!["10.32.0.3".parse().unwrap()];

@@ -13,6 +13,8 @@ pub mod installer;
 pub mod intent;
 pub mod leave;
 pub mod multus;
+mod network_addresses;
+pub mod networks;
 pub mod own_address;
 pub mod policy;
 pub mod policy_feed;

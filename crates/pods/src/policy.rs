@@ -135,6 +135,8 @@ mod tests {
             host_ifname: "weftx".into(),
             port_mappings: vec![],
             network: None,
+            mac: None,
+            names: Vec::new(),
         };
         let pod = local_pod(&lease).unwrap();
         assert_eq!((&*pod.id, pod.addresses.len()), ("c/eth0", 2));

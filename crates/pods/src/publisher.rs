@@ -8,11 +8,14 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, next_change, own_key};
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
-use weft_dataplane::intent::Routes;
+use weft_dataplane::intent::{Intent, IsolatedSubnet, Routes};
 use weft_health::MAX_SETTLING_PERIOD;
 use weft_host::lock;
 use weft_policy::engine::EngineHandle;
 use weft_proto::Family;
+use weft_proto::api::LeaseInfo;
+use weft_proto::id::NodeId;
+use weft_proto::ledger::Isolation;
 
 use crate::intent;
 use crate::policy::local_pod;
@@ -26,6 +29,7 @@ pub const SETTLING_PUBLISH_INTERVAL: Duration = Duration::from_secs(20);
 /// of local pods.
 pub struct IntentPublisher {
     config: Arc<Config>,
+    me: NodeId,
     started: Instant,
     consensus: ConsensusHandle,
     ipam: Arc<IpamService>,
@@ -40,18 +44,21 @@ struct State {
     routes: Option<Routes>,
     /// Generation of the leases that were last published to the data plane.
     published: Option<u64>,
+    /// The isolated subnets that were last published.
+    isolated: Vec<IsolatedSubnet>,
 }
 
 impl IntentPublisher {
     pub(crate) fn new(
         config: Arc<Config>,
+        me: NodeId,
         started: Instant,
         consensus: ConsensusHandle,
         ipam: Arc<IpamService>,
         dataplane: DataplaneHandle,
         policy: Option<EngineHandle>,
     ) -> Self {
-        Self { config, started, consensus, ipam, dataplane, policy, state: Mutex::default() }
+        Self { config, me, started, consensus, ipam, dataplane, policy, state: Mutex::default() }
     }
 
     /// Replaces the routes and publishes the result. Must not be called before the leases of the
@@ -67,14 +74,19 @@ impl IntentPublisher {
     /// forwarding packets until then.
     pub fn publish_intent(&self) -> bool {
         let mut state = lock(&self.state);
-        let State { routes: Some(routes), published } = &mut *state else { return false };
+        let State { routes: Some(routes), published, isolated } = &mut *state else { return false };
         // The leases are read and published under this lock, so of two concurrent callers, the one
         // that saw the newer leases also publishes last. The generation is read first, so at worst
         // a change is published twice.
         *published = Some(self.ipam.take_changes().0);
         let (own, uptime) = (self.ipam.own_addresses(), self.started.elapsed());
-        let intent =
-            self.ipam.with_leases(|leases| intent::intent(routes, own, leases.values(), uptime));
+        let intent = self.ipam.with_leases(|leases| {
+            // Read after the leases, so that it has the network of each.
+            let ledger = self.consensus.ledger();
+            let isolated = intent::isolated_subnets(&ledger, self.me, leases);
+            Intent { isolated, ..intent::intent(routes, own, leases.values(), uptime) }
+        });
+        isolated.clone_from(&intent.isolated);
         self.dataplane.set_intent(intent);
         self.publish_policy();
         true
@@ -93,8 +105,11 @@ impl IntentPublisher {
         }
         let (generation, changed) = self.ipam.take_changes();
         state.published = Some(generation);
-        if changed.iter().any(|(key, _)| *key == own_key()) {
-            // The node's own address affects more of the intent than just the pods.
+        let mut leases = changed.iter().filter_map(|(_, lease)| lease.as_ref());
+        if changed.iter().any(|(key, _)| *key == own_key())
+            || leases.any(|lease| self.lacks_isolation(lease, &state.isolated))
+        {
+            // These changes affect more of the intent than just the pods.
             drop(state);
             return self.publish_intent();
         }
@@ -103,6 +118,18 @@ impl IntentPublisher {
         self.dataplane.change_pods(pods.collect());
         self.publish_policy();
         true
+    }
+
+    /// Returns true if a lease is in an isolated network whose subnet is not in `published`.
+    fn lacks_isolation(&self, lease: &LeaseInfo, published: &[IsolatedSubnet]) -> bool {
+        let ledger = self.consensus.ledger();
+        let mut networks = lease.addresses.iter().filter_map(|address| ledger.network_of(*address));
+        networks.any(|(_, network)| {
+            let is_internal = network.isolation == Isolation::Internal;
+            let is_published =
+                |&subnet| published.contains(&IsolatedSubnet { subnet, is_internal });
+            network.isolation != Isolation::None && !network.subnets.iter().all(is_published)
+        })
     }
 
     /// Sends this node's leases to the policy engine.

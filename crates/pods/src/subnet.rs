@@ -1,5 +1,5 @@
-//! Allocates addresses for the IDs of Weave Net's API: from anywhere in the pod CIDR, or from a
-//! given subnet, even if this node owns no part of that subnet yet.
+//! Allocates addresses from a given subnet, even if this node owns no part of it yet. The subnet is
+//! that of a named network, or was passed to Weave Net's API.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,6 +19,9 @@ use crate::claims::AddressClaims;
 const MAX_CANDIDATE_BLOCKS: usize = 32;
 /// Maximum number of addresses in one block that are requested from the node that owns it.
 const MAX_CANDIDATES_PER_BLOCK: usize = 4;
+/// Maximum number of addresses in a named network that are requested from other nodes. Nodes keep
+/// their idle blocks there, so any address may be free.
+const MAX_NETWORK_CANDIDATES: usize = 1024;
 
 /// Returns addresses in `subnet` that can be requested from their owners. Nodes allocate from the
 /// start of their blocks, so the last addresses of each block come first.
@@ -27,6 +30,7 @@ fn transfer_candidates(
     subnet: IpNet,
     is_eligible: impl Fn(NodeId) -> bool,
 ) -> Vec<(IpAddr, NodeId)> {
+    let network = ledger.network_of(subnet.network()).map(|(_, network)| network);
     let parts = ledger.blocks().filter_map(|block| {
         let shared = if subnet.contains(&block.prefix) {
             Some(block.prefix)
@@ -37,11 +41,24 @@ fn transfer_candidates(
     });
     let ends = [subnet.network(), subnet.broadcast()];
     let usable = |address: &IpAddr| {
-        (address.is_ipv6() || !ends.contains(address)) && !is_reserved(ledger.ranges(), *address)
+        let is_host = match network {
+            Some(network) => network.is_assignable(*address),
+            None => {
+                (address.is_ipv6() || !ends.contains(address))
+                    && ledger.network_of(*address).is_none()
+            }
+        };
+        is_host && !is_reserved(ledger.ranges(), *address)
+    };
+    let max_blocks = if network.is_some() { MAX_NETWORK_CANDIDATES } else { MAX_CANDIDATE_BLOCKS };
+    let parts: Vec<_> = parts.take(max_blocks).collect();
+    let per_block = match network {
+        Some(_) => MAX_NETWORK_CANDIDATES / parts.len().max(1),
+        None => MAX_CANDIDATES_PER_BLOCK,
     };
     let mut ranked = Vec::new();
-    for (part, owner) in parts.take(MAX_CANDIDATE_BLOCKS) {
-        let last = part.hosts().rev().filter(usable).take(MAX_CANDIDATES_PER_BLOCK);
+    for (part, owner) in parts {
+        let last = part.hosts().rev().filter(usable).take(per_block);
         ranked.extend(last.enumerate().map(|(rank, address)| (rank, address, owner)));
     }
     ranked.sort_unstable();
@@ -66,20 +83,34 @@ impl AddressClaims {
         result.map(|(address, _)| address)
     }
 
-    /// Allocates an address in `subnet`. Tries this node's own blocks first, then unowned space,
-    /// then addresses that other nodes can spare.
+    /// Allocates an address in `subnet` for an ID of Weave Net's API.
     pub(crate) async fn allocate_in(
         &self,
         id: &str,
         subnet: IpNet,
         timeout: Duration,
     ) -> Result<IpAddr, BackendError> {
+        let family = Family::of_net(&subnet);
+        let allocate = || self.allocate_any(id, family, Some(subnet), Duration::ZERO);
+        self.acquire_until_allocated(subnet, timeout, allocate).await
+    }
+
+    /// Calls `allocate`, which leases from this node's own blocks, until it succeeds. In between,
+    /// acquires unowned space in `subnet`, and then addresses that other nodes can spare.
+    pub(crate) async fn acquire_until_allocated<F>(
+        &self,
+        subnet: IpNet,
+        timeout: Duration,
+        allocate: impl Fn() -> F,
+    ) -> Result<IpAddr, BackendError>
+    where
+        F: Future<Output = Result<IpAddr, BackendError>>,
+    {
         let deadline = Instant::now() + timeout;
         let left = || deadline.saturating_duration_since(Instant::now());
         // Block ownership is unknown until the ledger has been loaded.
         self.wait_until_joined(timeout).await?;
         let _ = tokio::time::timeout(left(), self.ipam.wait_admitted()).await;
-        let family = Family::of_net(&subnet);
         let (mut tried, mut rejection) = (Vec::new(), None);
         loop {
             // Sync the lease table with this ledger snapshot, so that all of this node's blocks in
@@ -88,8 +119,7 @@ impl AddressClaims {
             self.ipam.sync_with_ledger(&ledger);
             // Take any free address, not necessarily the one just acquired, because concurrent
             // requests may take that one.
-            let exhausted = match self.allocate_any(id, family, Some(subnet), Duration::ZERO).await
-            {
+            let exhausted = match allocate().await {
                 Err(BackendError::NotReady(why)) => why,
                 result => return result,
             };

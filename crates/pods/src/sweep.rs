@@ -74,8 +74,8 @@ impl Sweeper {
             pod: pod.alias.pod.clone(),
             uid: pod.alias.uid.clone(),
             host_ifname: pod.host_ifname.clone(),
-            port_mappings: Vec::new(),
-            network: None,
+            mac: pod.alias.mac.map(names::format_mac),
+            ..LeaseMetadata::default()
         };
         match self.ipam.adopt(&pod.alias.key, &pod.alias.addresses, &metadata) {
             Ok(()) => {

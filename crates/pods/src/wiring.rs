@@ -9,6 +9,7 @@ use weft_api::Token;
 use weft_api::backend::{AddressBackend, AttachmentBackend};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, LedgerClient};
+use weft_cluster::state_dir::format::raise_format_for_networks;
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
 use weft_health::Conditions;
@@ -23,6 +24,7 @@ use weft_policy::feed::Feed;
 use crate::attachments::Attachments;
 use crate::claims::AddressClaims;
 use crate::leave::Leave;
+use crate::networks::Networks;
 use crate::own_address::OwnAddress;
 use crate::policy_feed::NetworkPolicy;
 use crate::publisher::IntentPublisher;
@@ -66,6 +68,8 @@ pub struct Pods {
     pub publisher: Arc<IntentPublisher>,
     /// Acquires specific addresses and blocks.
     pub claims: Arc<AddressClaims>,
+    /// Joins and leaves named networks.
+    pub networks: Arc<Networks>,
     /// Returns this node's blocks to the cluster.
     pub leave: Arc<Leave>,
     /// Explains the decisions of network policy.
@@ -97,6 +101,7 @@ impl Pods {
         let me = mesh.me();
         let publisher = Arc::new(IntentPublisher::new(
             config.clone(),
+            me,
             started,
             consensus.clone(),
             ipam.clone(),
@@ -166,7 +171,11 @@ impl Pods {
             claims: claims.clone(),
             publisher: publisher.clone(),
         });
+        let networks = Arc::new(Networks::new(&config, claims.clone(), publisher.clone()));
+        tasks.add(raise_format_for_networks(config.state_dir.clone(), consensus.subscribe()));
         let attachments = Arc::new(Attachments {
+            claims: claims.clone(),
+            networks: networks.clone(),
             publisher: publisher.clone(),
             config,
             me,
@@ -176,6 +185,15 @@ impl Pods {
             policy,
             conditions,
         });
-        Self { publisher, claims, leave, policy: network_policy, sweeper, attachments, weave_ipam }
+        Self {
+            publisher,
+            claims,
+            networks,
+            leave,
+            policy: network_policy,
+            sweeper,
+            attachments,
+            weave_ipam,
+        }
     }
 }

@@ -134,6 +134,8 @@ impl Migration {
                 host_ifname: names::host_ifname(&key.container_id, &key.ifname),
                 port_mappings: pod.port_mappings,
                 network: None,
+                mac: None,
+                names: Vec::new(),
             };
             match self.ipam.adopt(key, &pod.alias.addresses, &metadata) {
                 Ok(()) => adopted.push(pod.alias),

@@ -155,6 +155,7 @@ pub(crate) fn plan(
             pod: pod.pod.clone(),
             uid: pod.uid.clone(),
             origin: Some(origin),
+            mac: None,
         };
         out.pods.push(Pod { alias, port_mappings: pod.port_mappings.clone() });
     }

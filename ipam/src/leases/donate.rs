@@ -26,8 +26,7 @@ impl LeaseTable {
             return free.then(|| IpNet::from(requested));
         }
         let limit = (self.pool.free_count(family) / 2).max(1);
-        let gaps: Vec<_> =
-            self.blocks.iter().filter(|b| b.family == family).flat_map(|b| self.gaps(*b)).collect();
+        let gaps: Vec<_> = self.default_blocks(family).flat_map(|block| self.gaps(block)).collect();
         // Start one size above the limit, because reserved addresses in a prefix do not count
         // toward it.
         let max_bits = limit.saturating_add(2).ilog2() as u8;
@@ -162,7 +161,8 @@ impl LeaseTable {
     ///
     /// The node keeps one standard block's worth of cooled-down free addresses, so that no pod has
     /// to take a just-freed address. It only requests more once half of them are used, so addresses
-    /// do not bounce between node and ledger.
+    /// do not bounce between node and ledger. Blocks of named networks stay, so that containers can
+    /// restart without a quorum.
     pub fn pick_surplus(&mut self, family: Family, now_ms: u64) -> Option<IpNet> {
         self.advance_clock(now_ms);
         let ranges: Vec<Span> =
@@ -172,6 +172,7 @@ impl LeaseTable {
         let can_return = |block: &IpNet| {
             let part = Span::of(block);
             ranges.iter().any(|range| range.contains(part) && part.bits < block_bits(*range))
+                && !self.pool.is_named(part)
                 && cooled >= reserve + part.size()
                 && !self.is_cooling_down(*block, now_ms)
         };

@@ -19,9 +19,11 @@ use weft_proto::attachment::AttachmentKey;
 
 mod donate;
 mod pool;
+mod pools;
 
-use crate::net::{Span, from_number, is_reserved, to_number, usable_in_span};
-use pool::{Key, Pool, Stamp};
+use crate::net::{Span, from_number, is_reserved, span_containing, to_number, usable_in_span};
+use pool::{Key, Stamp};
+use pools::Pools;
 
 /// The reason why no address could be allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +88,7 @@ pub struct LeaseTable {
     clock_ms: u64,
     ranges: Vec<IpNet>,
     blocks: BTreeSet<Span>,
-    pool: Pool,
+    pool: Pools,
     leases: BTreeMap<AttachmentKey, Vec<IpAddr>>,
     holders: BTreeMap<Key, AttachmentKey>,
     /// Withheld prefixes, each with the previously freed addresses in it.
@@ -112,10 +114,20 @@ impl LeaseTable {
         ranges: &[IpNet],
         blocks: &[IpNet],
     ) -> Vec<(AttachmentKey, IpAddr)> {
+        self.set_blocks_and_subnets(ranges, blocks, &[])
+    }
+
+    /// Like [`Self::set_blocks`], with the subnets of the named networks. Their addresses are
+    /// leased only on request, and do not count as free or owned.
+    pub fn set_blocks_and_subnets(
+        &mut self,
+        ranges: &[IpNet],
+        blocks: &[IpNet],
+        subnets: &[IpNet],
+    ) -> Vec<(AttachmentKey, IpAddr)> {
         self.ranges = ranges.to_vec();
         self.blocks = remove_nested(blocks.iter().map(Span::of).collect());
-        let freed: Vec<_> = self.pool.all_freed().collect();
-        self.pool = Pool::with_serial(self.pool.serial());
+        let freed = self.pool.reset(subnets.iter().map(Span::of).collect());
         for span in self.blocks.clone() {
             self.fill_pool(span, &[]);
         }
@@ -200,16 +212,15 @@ impl LeaseTable {
         if let Some(existing) = self.addresses(key).iter().find(fits) {
             return Ok(*existing);
         }
-        let (mut first, mut last) = (0, u128::MAX);
         if let Some(within) = within {
             let span = Span::of(&within);
             let fits = self.ranges.iter().any(|range| Span::of(range).overlaps(span));
             if span.family != family || !fits {
                 return Err(AllocError::OutOfRange { within });
             }
-            (first, last) = span.host_range();
         }
-        let number = self.pool.next_address(family, first, last).ok_or(AllocError::Full)?;
+        let within = within.as_ref().map(Span::of);
+        let number = self.pool.next_address(family, within).ok_or(AllocError::Full)?;
         self.pool.take((family, number));
         self.record_lease(key, (family, number));
         Ok(from_number(family, number))
@@ -325,8 +336,19 @@ impl LeaseTable {
     /// Returns the number of usable addresses in this node's blocks, whether free, leased or
     /// withheld.
     pub fn owned_count(&self, family: Family) -> u64 {
-        let own = self.blocks.iter().filter(|span| span.family == family);
-        saturating_u64(own.map(|span| usable_in_span(&self.ranges, *span)).sum())
+        let own = self.default_blocks(family);
+        saturating_u64(own.map(|span| usable_in_span(&self.ranges, span)).sum())
+    }
+
+    /// Returns this node's blocks of a family that are outside all named networks.
+    fn default_blocks(&self, family: Family) -> impl Iterator<Item = Span> + '_ {
+        let blocks = self.blocks.iter().copied();
+        blocks.filter(move |block| block.family == family && !self.pool.is_named(*block))
+    }
+
+    /// Returns the subnets of the named networks, sorted.
+    pub fn subnets(&self) -> impl Iterator<Item = IpNet> + '_ {
+        self.pool.subnets().map(Span::net)
     }
 
     /// Returns the cluster's ranges.
@@ -379,18 +401,14 @@ impl LeaseTable {
         }
     }
 
-    fn block_of(&self, (family, number): Key) -> Option<Span> {
-        span_if_contains(
-            self.blocks.range(..=Span { family, start: number, bits: u8::MAX }).next_back(),
-            family,
-            number,
-        )
+    fn block_of(&self, address: Key) -> Option<Span> {
+        span_containing(&self.blocks, address)
     }
 
     fn withheld_span_of(&self, (family, number): Key) -> Option<Span> {
         let below =
             self.withheld.range(..=Span { family, start: number, bits: u8::MAX }).next_back();
-        span_if_contains(below.map(|(span, _)| span), family, number)
+        below.map(|(span, _)| *span).filter(|span| span.has_address(family, number))
     }
 
     /// Adds the usable, unleased addresses in `part` of an owned block to the pool as never used,
@@ -418,10 +436,6 @@ impl LeaseTable {
             self.pool.add_fresh(family, first, part.last());
         }
     }
-}
-
-fn span_if_contains(below: Option<&Span>, family: Family, number: u128) -> Option<Span> {
-    below.copied().filter(|span| span.has_address(family, number))
 }
 
 /// Removes every span that is contained in another one.

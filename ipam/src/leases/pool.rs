@@ -76,20 +76,12 @@ pub(super) struct Pool {
     stamps: BTreeMap<Key, Stamp>,
     /// Number of addresses in `stamps`, for IPv4 and IPv6.
     count: [u128; 2],
-    serial: u64,
 }
 
 impl Pool {
     /// Adds never-used addresses.
     pub(super) fn add_fresh(&mut self, family: Family, first: u128, last: u128) {
         self.fresh.insert(family, first, last);
-    }
-
-    /// Returns the stamp (time and serial number) for an address that is freed at `now_ms`. It
-    /// sorts after all earlier stamps with the same time.
-    pub(super) fn next_stamp(&mut self, now_ms: u64) -> Stamp {
-        self.serial += 1;
-        (now_ms, self.serial)
     }
 
     /// Clamps to `now_ms` the release times of freed addresses that came from a clock that was
@@ -176,13 +168,5 @@ impl Pool {
             .take_while(|((_, stamp), _)| now_ms.saturating_sub(stamp.0) >= cooldown_ms)
             .count() as u128;
         self.fresh.count[family as usize].saturating_add(cooled)
-    }
-
-    pub(super) fn serial(&self) -> u64 {
-        self.serial
-    }
-
-    pub(super) fn with_serial(serial: u64) -> Self {
-        Self { serial, ..Self::default() }
     }
 }

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::id::{ClusterId, NodeId, RequestId};
-use weft_proto::ledger::{Block, Op, Outcome, Rejection};
+use weft_proto::ledger::{Block, Isolation, Op, Outcome, Rejection};
 
 use super::space::{Conflict, Holder, range_of};
 use super::{
     Ledger, MAX_ACQUIRE_BLOCKS, MAX_MEMBERS, MAX_NAME_LEN, MAX_PREFIXES, MAX_RANGES, MemberInfo,
 };
-use crate::net::{Span, is_aligned, is_reserved, to_number};
+use crate::net::{Span, block_bits, is_aligned, is_reserved, to_number};
 
 type OpResult = Result<Outcome, Rejection>;
 
@@ -45,6 +45,15 @@ impl Ledger {
                 Ok(Outcome::Done)
             }
             Op::Grow { range } => self.grow(range),
+            Op::JoinNetwork { node, user, name, subnets, isolation } => {
+                self.join_network((*node, user), name, subnets, *isolation)
+            }
+            Op::LeaveNetwork { node, user, name } => {
+                self.leave_network(*node, user.as_deref(), name)
+            }
+            Op::Reassign { node, address, from, as_of } => {
+                self.reassign(*node, *address, *from, *as_of)
+            }
         }
     }
 
@@ -194,7 +203,7 @@ impl Ledger {
             let Some(span) = self.space.pick(&self.ranges, node, family) else { break };
             // Only grant a fragment to a node that would otherwise get nothing.
             let whole = range_of(&self.ranges, span.family, span.start)
-                .is_some_and(|range| span.bits >= crate::net::block_bits(range));
+                .is_some_and(|range| span.bits >= block_bits(range));
             if !whole && !blocks.is_empty() {
                 break;
             }
@@ -243,10 +252,20 @@ impl Ledger {
                 self.check_capacity(1)?;
                 let span = self
                     .space
-                    .free_block_containing(range, family, number)
+                    .free_block_containing(self.claim_bits(range, address), family, number)
                     .ok_or(Rejection::NotOwner { prefix, owner: None })?;
                 Ok(Outcome::Granted(vec![self.assign_block(node, span)]))
             }
+        }
+    }
+
+    /// Returns the number of host bits of the block that a claim of a free address gets. A fixed
+    /// address moves with its pod, so it is a block of its own.
+    fn claim_bits(&self, range: Span, address: IpAddr) -> u8 {
+        let subnet = self.space.subnet_around(Span::of(&IpNet::from(address)));
+        match self.network_of(address) {
+            Some((_, network)) if network.isolation == Isolation::None => 0,
+            _ => block_bits(subnet.unwrap_or(range)),
         }
     }
 
@@ -278,6 +297,9 @@ impl Ledger {
             return Err(Rejection::Bad(format!("node {from} gives {prefix} to itself")));
         }
         let part = self.check_owned_prefix(from, prefix)?;
+        if !self.space.is_default(part) && self.space.subnet_around(part).is_none() {
+            return Err(Rejection::Bad(format!("{prefix} crosses the boundary of a network")));
+        }
         let splits = self.space.split_count(part);
         if splits > 0 {
             self.check_capacity(splits)?;
@@ -292,6 +314,7 @@ impl Ledger {
         }
         let until_ms = self.clock_ms.saturating_add(self.quarantine_ms);
         self.space.evict(node, self.clock_ms, until_ms);
+        self.remove_network_users(node);
         self.requests.invalidate(node);
     }
 
@@ -326,7 +349,7 @@ impl Ledger {
         self.ranges.iter().copied().filter(|range| Span::of(range).family == family).collect()
     }
 
-    fn check_member(&self, node: NodeId) -> Result<(), Rejection> {
+    pub(super) fn check_member(&self, node: NodeId) -> Result<(), Rejection> {
         if self.members.contains_key(&node) { Ok(()) } else { Err(Rejection::UnknownNode { node }) }
     }
 
@@ -355,7 +378,7 @@ impl Ledger {
         }
     }
 
-    fn assign_block(&mut self, owner: NodeId, span: Span) -> Block {
+    pub(super) fn assign_block(&mut self, owner: NodeId, span: Span) -> Block {
         let epoch = self.index;
         self.space.insert(span, Holder::Owned { owner, epoch });
         Block { prefix: span.net(), owner, epoch }

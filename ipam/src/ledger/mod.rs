@@ -27,12 +27,14 @@ use weft_proto::ledger::{Block, Command, Outcome, Rejection};
 use weft_proto::wire::v1::LedgerHead;
 
 mod execute;
+mod networks;
 mod requests;
 mod snapshot;
 mod space;
 
 pub use execute::check_range;
-pub use snapshot::{SnapshotError, SnapshotV1};
+pub use networks::{MAX_NETWORK_USERS, MAX_NETWORKS, Network, check_network_name};
+pub use snapshot::{NetworkV2, SnapshotError, SnapshotV1, SnapshotV2};
 
 use crate::net::{Span, from_number, to_number};
 use requests::RequestCache;
@@ -93,6 +95,7 @@ pub struct Ledger {
     /// Copy-on-write: clones share the member maps until a node joins or leaves.
     members: Arc<BTreeMap<NodeId, MemberInfo>>,
     by_name: Arc<BTreeMap<String, NodeId>>,
+    networks: Arc<BTreeMap<String, Network>>,
     space: AddressSpace,
     requests: RequestCache,
 }
@@ -216,13 +219,15 @@ impl Ledger {
         self.by_name.get(name).copied()
     }
 
-    /// Returns the number of addresses of a family that are neither owned nor quarantined,
-    /// including reserved ones.
+    /// Returns the number of addresses of a family that are neither owned, nor quarantined, nor in
+    /// a named network, including reserved ones.
     pub fn unowned(&self, family: Family) -> u128 {
         let all: u128 =
             self.ranges.iter().map(Span::of).filter(|s| s.family == family).map(Span::size).sum();
-        let held: u128 =
-            self.space.iter().map(|(s, _)| s).filter(|s| s.family == family).map(Span::size).sum();
+        let blocks = self.space.iter().map(|(span, _)| span);
+        let blocks = blocks.filter(|span| self.space.subnet_around(*span).is_none());
+        let taken = blocks.chain(self.space.subnets());
+        let held: u128 = taken.filter(|span| span.family == family).map(Span::size).sum();
         all.saturating_sub(held)
     }
 
@@ -233,13 +238,18 @@ impl Ledger {
     }
 
     /// Returns a host address in `subnet` that is neither owned nor quarantined at `now_ms` (Unix
-    /// milliseconds). A node that claims it gets the surrounding block.
+    /// milliseconds). A node that claims it gets the surrounding block. The address is in a named
+    /// network only if `subnet` is.
     pub fn unowned_in(&self, subnet: &IpNet, now_ms: u64) -> Option<IpAddr> {
         let subnet = Span::of(subnet);
+        let hosts = match self.space.subnet_around(subnet) {
+            Some(_) => subnet.container_range(),
+            None => subnet.host_range(),
+        };
         let mut ranges = self.ranges.iter().map(Span::of).filter(|range| range.overlaps(subnet));
         let free = |range: Span| {
             let within = if range.contains(subnet) { subnet } else { range };
-            self.space.free_address(&self.ranges, within, subnet.host_range(), now_ms)
+            self.space.free_address(&self.ranges, within, hosts, now_ms)
         };
         ranges.find_map(free).map(|number| from_number(subnet.family, number))
     }

@@ -8,9 +8,12 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_proto::frame::{Frame, FrameError, MAX_PAYLOAD, Message};
 use weft_proto::id::{ClusterId, NodeId};
-use weft_proto::ledger::{Block, Outcome, Rejection};
+use weft_proto::ledger::{Block, Isolation, Outcome, Rejection};
 
 use super::execute::{MAX_FORMER_RANGES, check_name, check_ranges};
+use super::networks::{
+    MAX_NETWORK_USERS, MAX_NETWORKS, Network, check_network_name, check_subnets, check_user_name,
+};
 use super::requests::{REQUEST_WINDOW_SIZE, RequestCache, Window};
 use super::space::{AddressSpace, Holder, range_of};
 use super::{Ledger, MAX_MEMBERS, MAX_PREFIXES, MemberInfo};
@@ -53,6 +56,29 @@ pub struct SnapshotV1 {
     pub windows: Vec<WindowV1>,
 }
 
+/// Version 2 of the ledger snapshot. It is used only while the ledger has a named network, because
+/// earlier releases cannot read it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotV2 {
+    /// Everything except the networks.
+    pub base: SnapshotV1,
+    /// The named networks, sorted by name.
+    pub networks: Vec<NetworkV2>,
+}
+
+/// A named network in a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkV2 {
+    /// Name of the network.
+    pub name: String,
+    /// See [`Network::subnets`].
+    pub subnets: Vec<IpNet>,
+    /// See [`Network::isolation`].
+    pub isolation: Isolation,
+    /// See [`Network::users`].
+    pub users: Vec<(NodeId, String)>,
+}
+
 /// The cached request outcomes of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WindowV1 {
@@ -92,6 +118,20 @@ impl Message for SnapshotV1 {
     const NAME: &'static str = "ledger snapshot";
 }
 
+impl Message for SnapshotV2 {
+    const KIND: u16 = SnapshotV1::KIND;
+    const VERSION: u8 = 2;
+    const MAX_PAYLOAD_LEN: usize = SnapshotV1::MAX_PAYLOAD_LEN;
+    const NAME: &'static str = SnapshotV1::NAME;
+}
+
+impl SnapshotV2 {
+    /// Encodes the snapshot in the oldest version that can hold it.
+    fn to_frame(&self) -> Result<Frame, FrameError> {
+        if self.networks.is_empty() { Frame::new(&self.base) } else { Frame::new(self) }
+    }
+}
+
 impl OutcomeV1 {
     fn of(requester: NodeId, outcome: &Outcome) -> Self {
         match outcome {
@@ -125,22 +165,35 @@ impl OutcomeV1 {
 }
 
 pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
-    let mut snapshot = to_v1(ledger);
-    let frame = Frame::new(&snapshot).or_else(|_| {
+    let networks = ledger.networks().map(|(name, network)| NetworkV2 {
+        name: name.to_owned(),
+        subnets: network.subnets.clone(),
+        isolation: network.isolation,
+        users: network.users.iter().cloned().collect(),
+    });
+    let mut snapshot = SnapshotV2 { base: to_v1(ledger), networks: networks.collect() };
+    let frame = snapshot.to_frame().or_else(|_| {
         // Everything except the cached outcomes is bounded far below the limit. Without them, a
         // very late retry is rejected as stale, so it is still never executed twice.
-        for window in &mut snapshot.windows {
+        for window in &mut snapshot.base.windows {
             let newest = window.done.drain(..).map(|(seq, _)| seq).next_back();
             window.floor = window.floor.max(newest.unwrap_or(0));
         }
-        Frame::new(&snapshot)
+        snapshot.to_frame()
     });
     frame.map(|frame| frame.to_bytes()).unwrap_or_default()
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, SnapshotError> {
-    let snapshot: SnapshotV1 = Frame::from_bytes(bytes)?.decode()?;
-    from_v1(snapshot).map_err(SnapshotError::Invalid)
+    let frame = Frame::from_bytes(bytes)?;
+    let SnapshotV2 { base, networks } = if frame.version == SnapshotV2::VERSION {
+        frame.decode()?
+    } else {
+        SnapshotV2 { base: frame.decode()?, networks: Vec::new() }
+    };
+    let mut ledger = from_v1(base).map_err(SnapshotError::Invalid)?;
+    restore_networks(&mut ledger, networks).map_err(SnapshotError::Invalid)?;
+    Ok(ledger)
 }
 
 fn to_v1(ledger: &Ledger) -> SnapshotV1 {
@@ -231,6 +284,39 @@ fn restore_members(ledger: &mut Ledger, members: Vec<(NodeId, String, u64)>) -> 
             return Err(format!("two members are named {name}"));
         }
         known.insert(node, MemberInfo { name, joined_at });
+    }
+    Ok(())
+}
+
+fn restore_networks(ledger: &mut Ledger, networks: Vec<NetworkV2>) -> Result<(), String> {
+    let user_count: usize = networks.iter().map(|network| network.users.len()).sum();
+    if networks.len() > MAX_NETWORKS || user_count > MAX_NETWORK_USERS {
+        return Err(format!("{} networks with {user_count} users", networks.len()));
+    }
+    for NetworkV2 { name, subnets, isolation, users } in networks {
+        check_network_name(&name)?;
+        check_subnets(&subnets, isolation)?;
+        if ledger.networks.last_key_value().is_some_and(|(last, _)| *last >= name)
+            || !users.is_sorted_by(|earlier, later| earlier < later)
+        {
+            return Err(format!("network {name} or its users out of order"));
+        }
+        for (node, user) in &users {
+            check_user_name(user)?;
+            ledger.check_member(*node).map_err(|rejection| rejection.to_string())?;
+        }
+        for subnet in &subnets {
+            let span = Span::of(subnet);
+            let is_valid = ledger.ranges.iter().any(|range| range.contains(subnet))
+                && ledger.space.is_default(span)
+                && ledger.space.overlapping(span).all(|(block, _)| span.contains(block));
+            if !is_valid {
+                return Err(format!("subnet {subnet} conflicts with a range, network or block"));
+            }
+            ledger.space.add_subnet(span);
+        }
+        let network = Network { subnets, isolation, users: users.into_iter().collect() };
+        Arc::make_mut(&mut ledger.networks).insert(name, network);
     }
     Ok(())
 }

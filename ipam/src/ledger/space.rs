@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::id::NodeId;
 
-use crate::net::{Span, block_bits, usable_in_span};
+use crate::net::{Span, block_bits, span_containing, usable_in_span};
 
 /// Log2 of the number of blocks in a neighborhood, an aligned group of blocks. A new block is
 /// placed near a node's existing blocks if the neighborhood of one of them still has room.
@@ -46,6 +46,8 @@ pub(super) struct AddressSpace {
     held: BTreeMap<Key, Held>,
     by_owner: BTreeSet<(NodeId, Key)>,
     by_expiry: BTreeSet<(u64, Key)>,
+    /// The subnets of the named networks.
+    subnets: BTreeSet<Span>,
 }
 
 impl AddressSpace {
@@ -89,6 +91,36 @@ impl AddressSpace {
         span.has_address(family, number).then_some((span, held.by))
     }
 
+    /// Returns the owned or quarantined prefixes that overlap `span`.
+    pub(super) fn overlapping(&self, span: Span) -> impl Iterator<Item = (Span, Holder)> + '_ {
+        let first = self.lookup(span.family, span.start).map_or(span.start, |(held, _)| held.start);
+        let held = self.held.range((span.family, first)..=(span.family, span.last()));
+        held.map(|(&(family, start), held)| (Span { family, start, bits: held.bits }, held.by))
+    }
+
+    pub(super) fn subnets(&self) -> impl Iterator<Item = Span> + '_ {
+        self.subnets.iter().copied()
+    }
+
+    /// Returns the subnet of a named network that contains all of `span`.
+    pub(super) fn subnet_around(&self, span: Span) -> Option<Span> {
+        span_containing(&self.subnets, (span.family, span.start))
+            .filter(|subnet| subnet.contains(span))
+    }
+
+    /// Returns true if `span` is outside all named networks.
+    pub(super) fn is_default(&self, span: Span) -> bool {
+        !self.subnets().any(|subnet| subnet.overlaps(span))
+    }
+
+    pub(super) fn add_subnet(&mut self, subnet: Span) {
+        self.subnets.insert(subnet);
+    }
+
+    pub(super) fn remove_subnet(&mut self, subnet: Span) {
+        self.subnets.remove(&subnet);
+    }
+
     pub(super) fn is_free(&self, span: Span) -> bool {
         self.gaps(span).next() == Some((span.start, span.last()))
     }
@@ -117,18 +149,12 @@ impl AddressSpace {
     /// Frees a prefix. The remainder of an enclosing block is split into aligned parts that keep
     /// their holder and epoch.
     pub(super) fn carve_out(&mut self, part: Span) {
-        let first = self.lookup(part.family, part.start).map_or(part.start, |(span, _)| span.start);
-        let touched: Vec<_> = self
-            .held
-            .range((part.family, first)..=(part.family, part.last()))
-            .map(|(&key, &held)| (key, held))
-            .collect();
-        for (key, held) in touched {
-            self.remove(key);
-            let whole = Span { family: key.0, start: key.1, bits: held.bits };
+        let touched: Vec<_> = self.overlapping(part).collect();
+        for (whole, holder) in touched {
+            self.remove((whole.family, whole.start));
             if whole.bits > part.bits {
                 for rest in whole.without(part) {
-                    self.insert(rest, held.by);
+                    self.insert(rest, holder);
                 }
             }
         }
@@ -206,6 +232,45 @@ impl AddressSpace {
         })
     }
 
+    /// Like [`Self::gaps`], without the named networks, unless `within` is inside one.
+    fn allocatable_gaps(&self, within: Span) -> impl Iterator<Item = (u128, u128)> + '_ {
+        self.gaps(within).flat_map(move |gap| self.without_subnets(within, gap))
+    }
+
+    /// Splits an interval of `within` around the named networks that do not contain `within`.
+    fn without_subnets(
+        &self,
+        within: Span,
+        (first, last): (u128, u128),
+    ) -> impl Iterator<Item = (u128, u128)> + '_ {
+        let mut next = Some(first);
+        let mut subnets = self
+            .subnets()
+            .filter(move |subnet| subnet.family == within.family && !subnet.contains(within))
+            .filter(move |subnet| subnet.start <= last && subnet.last() >= first);
+        std::iter::from_fn(move || {
+            loop {
+                let start = next.filter(|start| *start <= last)?;
+                let Some(subnet) = subnets.next() else {
+                    next = None;
+                    return Some((start, last));
+                };
+                next = subnet.last().checked_add(1);
+                if subnet.start > start {
+                    return Some((start, subnet.start - 1));
+                }
+            }
+        })
+    }
+
+    /// Returns the last free prefix with `bits` host bits that is outside all named networks.
+    pub(super) fn last_free(&self, ranges: &[IpNet], family: Family, bits: u8) -> Option<Span> {
+        let ranges = ranges.iter().map(Span::of).filter(|range| range.family == family);
+        let gaps = ranges.flat_map(|range| self.allocatable_gaps(range));
+        let free = gaps.filter_map(|(first, last)| Span::last_in(family, first, last, bits));
+        free.filter(|span| self.is_default(*span)).last()
+    }
+
     /// Returns the first address of `within` in `first..=last` that is usable and free at `now_ms`.
     /// Expired quarantines count as free, because the next command frees them.
     pub(super) fn free_address(
@@ -218,8 +283,8 @@ impl AddressSpace {
         let expired = self
             .quarantined()
             .filter(|(span, _, until_ms)| *until_ms <= now_ms && span.family == within.family)
-            .map(|(span, ..)| (span.start, span.last()));
-        let mut free = self.gaps(within).chain(expired);
+            .flat_map(|(span, ..)| self.without_subnets(within, (span.start, span.last())));
+        let mut free = self.allocatable_gaps(within).chain(expired);
         free.find_map(|(start, end)| {
             first_usable(ranges, within.family, (start.max(first), end.min(last)), 0)
         })
@@ -237,15 +302,16 @@ impl AddressSpace {
         let own: Vec<_> = self
             .owned_by(node)
             .map(|(span, _)| span)
-            .filter(|span| span.family == family)
+            .filter(|span| span.family == family && self.subnet_around(*span).is_none())
             .filter_map(|span| Some((span, range_of(ranges, family, span.start)?)))
             .collect();
         for level in 1..=NEIGHBORHOOD_BITS {
             for &(span, range) in &own {
                 let bits = block_bits(range);
                 let around = Span::containing(family, span.start, (bits + level).min(range.bits));
-                let found =
-                    self.gaps(around).find_map(|gap| first_usable(ranges, family, gap, bits));
+                let found = self
+                    .allocatable_gaps(around)
+                    .find_map(|gap| first_usable(ranges, family, gap, bits));
                 if found.is_some() {
                     return found;
                 }
@@ -257,9 +323,10 @@ impl AddressSpace {
     fn pick_apart(&self, ranges: &[IpNet], family: Family) -> Option<Span> {
         // (is a whole block, size of the free prefix it comes from, block)
         let mut best: Option<(bool, u8, Span)> = None;
-        for range in ranges.iter().map(Span::of).filter(|range| range.family == family) {
+        let ranges_of_family = ranges.iter().map(Span::of).filter(|range| range.family == family);
+        for range in ranges_of_family.filter(|range| self.subnet_around(*range).is_none()) {
             let block = block_bits(range);
-            for (first, last) in self.gaps(range) {
+            for (first, last) in self.allocatable_gaps(range) {
                 let Some(largest) = Span::largest_in(family, first, last) else { continue };
                 let whole = largest.bits >= block;
                 if best.is_some_and(|(w, bits, _)| (w, bits) >= (whole, largest.bits)) {
@@ -275,18 +342,21 @@ impl AddressSpace {
         best.map(|(_, _, span)| span)
     }
 
-    /// Returns the standard block that contains an address, or the largest free part of it that
-    /// contains the address. The address itself must be free.
+    /// Returns the block with `max_bits` host bits that contains an address, or the largest free
+    /// part of it that contains the address and does not cross the boundary of a named network. The
+    /// address itself must be free.
     pub(super) fn free_block_containing(
         &self,
-        range: Span,
+        max_bits: u8,
         family: Family,
         number: u128,
     ) -> Option<Span> {
-        (0..=block_bits(range))
+        let is_uniform =
+            |span: &Span| self.subnet_around(*span).is_some() || self.is_default(*span);
+        (0..=max_bits)
             .rev()
             .map(|bits| Span::containing(family, number, bits))
-            .find(|span| self.is_free(*span))
+            .find(|span| self.is_free(*span) && is_uniform(span))
     }
 }
 

@@ -98,6 +98,7 @@ impl Env {
             pod: None,
             uid: None,
             origin: None,
+            mac: None,
         };
         if alias.to_text().is_none() {
             return Err(env_error(format!(

@@ -14,6 +14,9 @@ mod nat;
 
 pub use nat::{DialBack, DialBackReply, EndpointQuery, Endpoints, Relayed};
 
+/// The capability of an agent that can execute the ledger commands for named networks.
+pub const NETWORKS_CAPABILITY: &str = "networks";
+
 /// Serializes a `Vec<u8>` as one byte string, instead of element by element as serde does by
 /// default. The wire format is the same.
 mod whole {
@@ -158,8 +161,15 @@ impl NodeRecord {
         self.software.split('+').skip(1).flat_map(|names| names.split('.'))
     }
 
-    /// Replaces the node's capabilities.
+    /// Returns true if the node can execute the ledger commands for named networks.
+    pub fn supports_networks(&self) -> bool {
+        self.capabilities().any(|name| name == NETWORKS_CAPABILITY)
+    }
+
+    /// Replaces the node's capabilities, except [`NETWORKS_CAPABILITY`].
     pub fn set_capabilities(&mut self, names: &[&str]) {
+        let kept = self.supports_networks().then_some(NETWORKS_CAPABILITY);
+        let names = [kept.as_slice(), names].concat();
         self.software.truncate(self.software_version().len());
         if !names.is_empty() {
             self.software += &format!("+{}", names.join("."));

@@ -125,6 +125,7 @@ fn plan_no_changes(count: u32) -> Result<()> {
         peers: Arc::new((0..PEERS).map(peer).collect::<Result<_>>()?),
         pods: (0..PODS).map(pod).collect(),
         defer_removals: false,
+        isolated: Vec::new(),
     };
     let facts = facts(node(PEERS), net(0x0a00_0001, 16)?);
     let desired_state = desired(&intent, &facts);

@@ -128,6 +128,7 @@ impl AttachmentBackend for FakeBackend {
                 hairpin: true,
                 existing: false,
                 sources: vec![],
+                subnets: Vec::new(),
             })
         })
     }
@@ -164,6 +165,8 @@ impl AttachmentBackend for FakeBackend {
             host_ifname: "weftx".into(),
             port_mappings: vec![],
             network: None,
+            mac: None,
+            names: Vec::new(),
         };
         leases.iter().map(info).collect()
     }

@@ -407,7 +407,10 @@ fn is_authorized(from: NodeId, message: &Propose) -> bool {
         Op::Join { node, .. }
         | Op::Acquire { node, .. }
         | Op::Claim { node, .. }
-        | Op::Release { node, .. } => *node,
+        | Op::Release { node, .. }
+        | Op::JoinNetwork { node, .. }
+        | Op::LeaveNetwork { node, .. }
+        | Op::Reassign { node, .. } => *node,
         Op::Transfer { from, .. } => *from,
         Op::Evict { .. } | Op::Grow { .. } => from,
         Op::Bootstrap { .. } => return false,

@@ -335,6 +335,8 @@ mod tests {
             host_ifname: "weftaaaaaaaaaaa".into(),
             port_mappings: vec![],
             network: Some("weft".into()),
+            mac: None,
+            names: Vec::new(),
         }
     }
 

@@ -77,7 +77,7 @@ pub async fn catch_up(client: &dyn LedgerClient, index: u64) -> Result<(), Strin
 }
 
 /// Metadata about the pod and the interface that a lease belongs to.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaseMetadata {
     /// The pod, as `namespace/name`.
     pub pod: Option<String>,
@@ -89,6 +89,17 @@ pub struct LeaseMetadata {
     pub port_mappings: Vec<weft_proto::api::PortMapping>,
     /// Name of the CNI network, if the plugin reported it.
     pub network: Option<String>,
+    /// The MAC address that was requested for the container's interface.
+    pub mac: Option<String>,
+    /// The container's DNS names in its named network.
+    pub names: Vec<String>,
+}
+
+impl From<LeaseInfo> for LeaseMetadata {
+    fn from(lease: LeaseInfo) -> Self {
+        let LeaseInfo { pod, uid, host_ifname, port_mappings, network, mac, names, .. } = lease;
+        Self { pod, uid, host_ifname, port_mappings, network, mac, names }
+    }
 }
 
 /// Returns the key for a lease made through Weave's HTTP API: an ID without an interface name.
@@ -388,10 +399,12 @@ impl IpamService {
             }
             state.synced_position = index;
             let blocks: Vec<IpNet> = ledger.blocks_of(self.me).map(|b| b.prefix).collect();
+            let subnets: Vec<IpNet> = ledger.network_subnets().collect();
             let same = state.table.ranges() == ledger.ranges()
+                && state.table.subnets().eq(subnets.iter().copied())
                 && state.table.blocks().eq(blocks.iter().copied());
             if !same {
-                state.table.set_blocks(ledger.ranges(), &blocks);
+                state.table.set_blocks_and_subnets(ledger.ranges(), &blocks, &subnets);
             }
             state.clear_failures();
         }

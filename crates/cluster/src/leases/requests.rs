@@ -302,6 +302,8 @@ impl IpamService {
             host_ifname: metadata.host_ifname.clone(),
             port_mappings: metadata.port_mappings.clone(),
             network: metadata.network.clone(),
+            mac: metadata.mac.clone(),
+            names: metadata.names.clone(),
         };
         state.write(|journal| journal.put(&lease))?;
         state.leases.insert(key.clone(), lease);
@@ -330,12 +332,7 @@ impl IpamService {
             return Err(BackendError::Conflict(format!("{key} was released meanwhile; try again")));
         };
         let metadata = ports::assign_host_ports(&state.leases, key, metadata)?;
-        let same = lease.pod == metadata.pod
-            && lease.uid == metadata.uid
-            && lease.host_ifname == metadata.host_ifname
-            && lease.port_mappings == metadata.port_mappings
-            && lease.network == metadata.network;
-        if same {
+        if LeaseMetadata::from(lease.clone()) == *metadata {
             return Ok(());
         }
         self.record(&mut state, key, &metadata)
@@ -517,14 +514,9 @@ impl IpamService {
             if !wired.contains(&lease.key) {
                 self.release_if_idle(&lease.key, Duration::ZERO)?;
             } else if !lease.port_mappings.is_empty() {
-                let metadata = LeaseMetadata {
-                    pod: lease.pod,
-                    uid: lease.uid,
-                    host_ifname: lease.host_ifname,
-                    port_mappings: Vec::new(),
-                    network: lease.network,
-                };
-                match self.update_metadata(&lease.key, &metadata) {
+                let key = lease.key.clone();
+                let metadata = LeaseMetadata { port_mappings: Vec::new(), ..lease.into() };
+                match self.update_metadata(&key, &metadata) {
                     // Its DEL arrived in the meantime.
                     Err(BackendError::Conflict(_)) => {}
                     other => other?,

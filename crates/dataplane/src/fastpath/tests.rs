@@ -25,7 +25,7 @@ fn host_veth(index: u32, wired: bool) -> Link {
         return Link { up: false, ..link(index) };
     }
     let key = AttachmentKey { container_id: index.to_string(), ifname: "eth0".to_owned() };
-    let alias = Alias { key, addresses: Vec::new(), pod: None, uid: None, origin: None };
+    let alias = Alias { key, addresses: Vec::new(), pod: None, uid: None, origin: None, mac: None };
     Link { alias: Some(alias), group: POD_GROUP, ..link(index) }
 }
 

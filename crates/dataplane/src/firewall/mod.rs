@@ -9,6 +9,7 @@ pub(crate) mod egress;
 pub(crate) mod egress_guard;
 pub(crate) mod fast_path;
 pub(crate) mod first_packet;
+mod isolation;
 mod port_reuse;
 mod relay;
 pub(crate) mod ruleset;

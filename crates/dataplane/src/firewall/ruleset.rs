@@ -17,8 +17,10 @@ use super::egress_guard::GuardRules;
 use super::spec::{AddRule, ElementKey, Elements, Ruleset, SETS, net};
 use crate::DataplaneConfig;
 use crate::desired::condition;
-use crate::firewall::{anti_spoofing, egress, fast_path, first_packet, port_reuse, relay, traffic};
-use crate::intent::{Intent, PodIntent};
+use crate::firewall::{
+    anti_spoofing, egress, fast_path, first_packet, isolation, port_reuse, relay, traffic,
+};
+use crate::intent::{Intent, IsolatedSubnet, PodIntent};
 use weft_netlink::codec::{ip, octets};
 use weft_netlink::uapi::*;
 use weft_nftables::expr::nat::PortSelection;
@@ -45,6 +47,8 @@ const HOST_PORT_STAGES: [Stage; 2] = [Stage::HostPortPrerouting, Stage::HostPort
 pub(crate) struct RulesetParams<'a> {
     /// The pod CIDRs.
     pub ranges: &'a [IpNet],
+    /// The subnets of named networks to isolate.
+    pub isolated: &'a [IsolatedSubnet],
     /// Whether any pod has a host port.
     pub host_ports: bool,
     /// The node's addresses, if not every local address is one of them. `None` means all local
@@ -119,6 +123,7 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
             traffic::exempt_probe_resets(add);
         }
     }
+    isolation::add_rules(params.isolated, ranges, params.config.direct_routing, add);
     add_filter_rules(params, add);
     if let Some(queue) = params.config.fast_path_scope.queue {
         if params.config.fast_path_scope.first_packet {

@@ -51,6 +51,7 @@ fn pod(node: &Ns, name: &str, address: &str) -> (Ns, Alias) {
         pod: Some(format!("default/{name}")),
         uid: None,
         origin: Some(origin),
+        mac: None,
     };
     (pod, alias)
 }
@@ -460,6 +461,7 @@ fn a_routed_pod_reaches_its_gateways_after_migration_and_undo() {
         pod: None,
         uid: None,
         origin: Some(origin),
+        mac: None,
     }];
     for back in [false, true] {
         let change = if back { undo } else { adopt };

@@ -68,6 +68,7 @@ impl Fabric {
             peers: Arc::new(peers.collect()),
             pods: BTreeMap::new(),
             defer_removals: false,
+            isolated: Vec::new(),
         };
         let mut config = DataplaneConfig::new(format!("n{n}"), NodeId([n; 16]));
         (config.direct_routing, config.fast_path) = (direct_routing, fast_path);

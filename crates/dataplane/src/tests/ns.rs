@@ -75,6 +75,7 @@ pub(crate) fn wire(node: &Ns, pod_ns: &Ns, key: &AttachmentKey, pod: &PodIntent)
         pod: None,
         uid: None,
         origin: None,
+        mac: None,
     };
     let alias = alias.to_text().unwrap();
     let (host, mac) = (&pod.host_ifname, format_mac(pod.mac));

@@ -77,8 +77,7 @@ prop_compose! {
                     addresses: vec![overlay(n)],
                     port_mappings: Vec::new(),
                 })).collect(),
-            defer_removals: false,
-        }
+            defer_removals: false,isolated: Vec::new()}
     }
 }
 
@@ -152,6 +151,7 @@ pub(crate) fn link(kind: LinkKind) -> Link {
         has_master: false,
         group: 0,
         conf: DevConf::default(),
+        no_arp: false,
     }
 }
 

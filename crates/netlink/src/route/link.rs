@@ -24,6 +24,8 @@ pub struct Link {
     pub up: bool,
     /// True if its lower layer (cable, switch port or parent device) is up too.
     pub carrier: bool,
+    /// True if the link has the flag `NOARP`.
+    pub no_arp: bool,
     /// Link kind, such as `veth` or `bridge`. Empty for physical devices.
     pub kind: String,
     /// MAC address, or zeros if it is not an Ethernet device.
@@ -68,7 +70,8 @@ impl Link {
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let (index, flags) = (u32_at(payload, 4)?, u32_at(payload, 8)?);
         let (up, carrier) = (flags & IFF_UP != 0, flags & IFF_LOWER_UP != 0);
-        let mut link = Self { index, up, carrier, ..Self::default() };
+        let mut link =
+            Self { index, up, carrier, no_arp: flags & IFF_NOARP != 0, ..Self::default() };
         for (kind, value) in attrs(payload.get(16..)?) {
             match kind {
                 IFLA_ADDRESS => link.mac = value.try_into().unwrap_or_default(),

@@ -73,7 +73,7 @@ pub(super) fn env(bytes: &[u8]) {
                 assert!((1..=15).contains(&key.ifname.len()) && !key.ifname.contains(['/', ' ']));
                 assert!(!key.container_id.is_empty() && !key.container_id.contains(['/', ' ']));
                 let addresses = vec![IpAddr::from([255; 4]), IpAddr::from([255; 16])];
-                let alias = Alias { key, addresses, pod: None, uid: None, origin: None };
+                let alias = Alias { key, addresses, pod: None, uid: None, origin: None, mac: None };
                 let read = alias.to_text().and_then(|text| Alias::parse(&text));
                 assert_eq!(read, Some(alias));
             }
@@ -93,6 +93,7 @@ pub(super) fn aliases() -> Vec<Vec<u8>> {
         pod: Some("default/web".to_owned()),
         uid: Some("u-1".to_owned()),
         origin: None,
+        mac: None,
     };
     alias.to_text().map(String::into_bytes).into_iter().collect()
 }

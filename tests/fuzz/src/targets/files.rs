@@ -23,6 +23,8 @@ fn lease(id: &str) -> LeaseInfo {
         host_ifname: "weft0123".to_owned(),
         port_mappings: Vec::new(),
         network: Some("weft".to_owned()),
+        mac: None,
+        names: Vec::new(),
     }
 }
 

@@ -32,6 +32,7 @@ fn rules_for(own: Option<&[IpNet]>, host_ports: bool, encryption: EncryptionMode
             is_monitored: true,
             ..DataplaneConfig::new("n1", NodeId([1; 16]))
         },
+        isolated: &[],
     };
     build_ruleset(params)
 }

@@ -1,0 +1,99 @@
+//! `agent network`: lists, creates and removes named networks.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use serde_json::json;
+use weft_commands::NetworkCmd;
+use weft_host::text::{join_first, sanitize};
+use weft_proto::api::{JoinNetwork, NetworkInfo};
+use weft_proto::ledger::{Isolation, format_ranges};
+use weft_status::format_columns;
+
+use crate::client::{Client, url_encode};
+use crate::out::Output;
+use crate::remote::print_result;
+
+/// The user that `agent network create` registers.
+const USER: &str = "admin";
+const MAX_LISTED_NODES: usize = 5;
+
+pub(crate) fn run(client: &Client, command: NetworkCmd) -> anyhow::Result<ExitCode> {
+    match command {
+        NetworkCmd::Ls { output } => {
+            let networks = fetch_networks(client)?;
+            print_result(format_table(&networks), &json!(networks), output.output)
+        }
+        NetworkCmd::Create { name, subnet, internal, output } => {
+            create(client, &name, &subnet, internal, output.output)
+        }
+        NetworkCmd::Rm { name, output } => remove(client, &name, output.output),
+    }
+}
+
+fn fetch_networks(client: &Client) -> anyhow::Result<Vec<NetworkInfo>> {
+    Ok(client.get_json_with_token("/v1/networks")?)
+}
+
+fn create(
+    client: &Client,
+    name: &str,
+    subnets: &[String],
+    is_internal: bool,
+    output: Output,
+) -> anyhow::Result<ExitCode> {
+    let parse = |text: &String| {
+        text.parse().ok().with_context(|| format!("`{text}` is not a CIDR, such as 10.47.0.0/24"))
+    };
+    let request = JoinNetwork {
+        subnets: subnets.iter().map(parse).collect::<anyhow::Result<_>>()?,
+        isolation: if is_internal { Isolation::Internal } else { Isolation::Isolated },
+    };
+    let path = format!("/v1/networks/{}/users/{USER}", url_encode(name));
+    let response = client.send_with_token("PUT", &path, &serde_json::to_string(&request)?)?;
+    let network: NetworkInfo = serde_json::from_str(&response)?;
+    let text = format!("this node uses the network {name} ({})", format_ranges(&network.subnets));
+    print_result(text, &json!(network), output)
+}
+
+fn remove(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCode> {
+    let path = format!("/v1/networks/{}", url_encode(name));
+    client.get_json_with_token::<NetworkInfo>(&path)?;
+    client.send_with_token("DELETE", &path, "")?;
+    let remaining = fetch_networks(client)?.into_iter().find(|network| network.name == name);
+    let text = match &remaining {
+        None => format!("the network {name} is deleted"),
+        Some(network) if network.users.is_empty() => format!(
+            "no node uses the network {name}, but it stays because a removed node may still run \
+             containers in it; repeat this command after that node's QUARANTINE has passed"
+        ),
+        Some(network) => format!(
+            "this node no longer uses the network {name}; it is still used on {}",
+            format_nodes(network)
+        ),
+    };
+    print_result(text, &json!({ "name": name, "deleted": remaining.is_none() }), output)
+}
+
+fn format_nodes(network: &NetworkInfo) -> String {
+    let nodes: BTreeSet<String> = network.users.iter().map(|user| sanitize(&user.node)).collect();
+    if nodes.is_empty() { "-".to_owned() } else { join_first(nodes.iter(), MAX_LISTED_NODES) }
+}
+
+fn format_table(networks: &[NetworkInfo]) -> String {
+    if networks.is_empty() {
+        return "there are no named networks".to_owned();
+    }
+    let mut rows = vec![["NAME", "SUBNETS", "TYPE", "NODES"].map(str::to_owned)];
+    for network in networks {
+        let kind = match network.isolation {
+            Isolation::None => "fixed addresses",
+            Isolation::Isolated => "isolated",
+            Isolation::Internal => "internal",
+        };
+        let subnets = format_ranges(&network.subnets);
+        rows.push([sanitize(&network.name), subnets, kind.to_owned(), format_nodes(network)]);
+    }
+    format_columns(&rows).trim_end().to_owned()
+}

@@ -1,0 +1,67 @@
+//! Isolates named networks from each other and from the default pod network.
+//!
+//! An address identifies its network, because anti-spoofing has verified it on the sender's node.
+//! So the rules depend only on the subnets, and not on the containers in them.
+
+use ipnet::IpNet;
+use weft_netlink::uapi::{NF_DROP, NFT_RETURN};
+use weft_nftables::expr::Rule;
+use weft_proto::Family;
+use weft_proto::names::{BRIDGE, POD_GROUP};
+
+use super::spec::AddRule;
+use crate::intent::IsolatedSubnet;
+
+const CHAIN: &str = "isolation";
+
+/// Adds the isolation rules. They must precede the rules that select packets for the fast path.
+pub(crate) fn add_rules(
+    isolated: &[IsolatedSubnet],
+    ranges: &[IpNet],
+    has_direct_routing: bool,
+    add: &mut AddRule<'_>,
+) {
+    if isolated.is_empty() {
+        return;
+    }
+    add("forward", Rule::default().jump(CHAIN));
+    let mut add_rule = |rule: Rule, verdict| add(CHAIN, rule.verdict(verdict, None));
+    if !has_direct_routing {
+        // A container on one of Docker's bridges, or a host on the LAN, can use any source address.
+        for IsolatedSubnet { subnet, .. } in isolated {
+            add_rule(of_family(subnet).source(*subnet).not_iif_prefix(BRIDGE), NF_DROP);
+        }
+    }
+    add_rule(Rule::default().established(), NFT_RETURN);
+    let subnets = |is_internal: bool| {
+        let matching = isolated.iter().filter(move |network| network.is_internal == is_internal);
+        matching.map(|network| network.subnet)
+    };
+    for subnet in subnets(true) {
+        add_rule(entering(subnet), NF_DROP);
+        add_rule(leaving(subnet), NF_DROP);
+    }
+    // Published ports and Services are open to all other networks.
+    add_rule(Rule::default().was_dnat(), NFT_RETURN);
+    for subnet in subnets(false) {
+        add_rule(entering(subnet), NF_DROP);
+        for range in ranges.iter().filter(|range| Family::of_net(range) == Family::of_net(&subnet))
+        {
+            add_rule(leaving(subnet).destination(*range), NF_DROP);
+        }
+    }
+}
+
+fn of_family(subnet: &IpNet) -> Rule {
+    Rule::default().family(Family::of_net(subnet))
+}
+
+/// Matches packets from outside `subnet` to one of this node's containers in it.
+fn entering(subnet: IpNet) -> Rule {
+    of_family(&subnet).destination(subnet).not_source(subnet).oif_group(POD_GROUP)
+}
+
+/// Matches packets from one of this node's containers in `subnet` to an address outside it.
+fn leaving(subnet: IpNet) -> Rule {
+    of_family(&subnet).source(subnet).not_destination(subnet).iif_group(POD_GROUP)
+}

@@ -1,0 +1,3 @@
+//! The network and IPAM driver for Docker.
+
+fn main() {}

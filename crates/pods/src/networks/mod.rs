@@ -1,0 +1,236 @@
+//! This node's use of named networks: joining them, leaving them and listing them.
+
+mod pending_leaves;
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::{RwLock, RwLockReadGuard};
+use weft_api::backend::NetworkBackend;
+use weft_cluster::leases::{BackendError, IpamService, LedgerClient};
+use weft_cluster::ledger_client::propose_for_operator;
+use weft_config::Config;
+use weft_host::text::join_first;
+use weft_ipam::ledger::{Ledger, Network, check_network_name};
+use weft_mesh::net::{MeshView, PeerNet};
+use weft_proto::Family;
+use weft_proto::api::{JoinNetwork, NetworkInfo, NetworkUser};
+use weft_proto::id::NodeId;
+use weft_proto::ledger::{Op, Outcome, Rejection};
+use weft_proto::names::ADD_TIMEOUT;
+
+use crate::claims::AddressClaims;
+use crate::publisher::IntentPublisher;
+use pending_leaves::PendingLeaves;
+
+/// Maximum number of nodes or containers that an error lists.
+const MAX_LISTED: usize = 5;
+/// The sizes of the subnets that errors suggest, in host bits and in order of preference.
+const SUGGESTED_HOST_BITS: [u8; 3] = [8, 6, 4];
+
+/// Registers and unregisters this node's users of named networks.
+pub struct Networks {
+    claims: Arc<AddressClaims>,
+    ipam: Arc<IpamService>,
+    ledger_client: Arc<dyn LedgerClient>,
+    publisher: Arc<IntentPublisher>,
+    pending_leaves: PendingLeaves,
+    /// Held for writing while this node leaves a network, and for reading while it allocates in one.
+    leaving: RwLock<()>,
+}
+
+impl Networks {
+    pub(crate) fn new(
+        config: &Config,
+        claims: Arc<AddressClaims>,
+        publisher: Arc<IntentPublisher>,
+    ) -> Self {
+        let (ipam, ledger_client) = (claims.ipam.clone(), claims.ledger_client.clone());
+        let pending_leaves =
+            PendingLeaves::load(&config.state_dir, claims.me, ledger_client.clone());
+        Self { claims, ipam, ledger_client, publisher, pending_leaves, leaving: RwLock::default() }
+    }
+
+    /// Returns all networks of the cluster, sorted by name.
+    pub fn list(&self) -> Result<Vec<NetworkInfo>, BackendError> {
+        let ledger = self.ledger_client.ledger();
+        if ledger.cluster().is_none() {
+            let why = "this node has not joined the cluster yet; `agent status` says why";
+            return Err(BackendError::NotReady(why.to_owned()));
+        }
+        Ok(ledger.networks().map(|(name, network)| describe(&ledger, name, network)).collect())
+    }
+
+    /// Registers a user on this node, and creates the network if it does not exist. Needs a quorum
+    /// only if that changes the ledger.
+    pub async fn join(
+        &self,
+        name: &str,
+        user: &str,
+        request: JoinNetwork,
+    ) -> Result<NetworkInfo, BackendError> {
+        check_network_name(name).map_err(BackendError::BadRequest)?;
+        let _guard = self.prevent_leaving(name).await?;
+        let (ledger, node) = (self.ledger_client.ledger(), self.claims.me);
+        let existing = ledger.network(name);
+        let subnets = match existing {
+            _ if !request.subnets.is_empty() => request.subnets,
+            Some(network) => network.subnets.clone(),
+            None => {
+                let hint = suggest_subnets(&ledger, &Family::ALL);
+                let why = format!("the network `{name}` does not exist yet, so it needs a subnet");
+                return Err(BackendError::NotFound(format!("{why}{hint}")));
+            }
+        };
+        let families: Vec<Family> = subnets.iter().map(Family::of_net).collect();
+        let check = |outcome: Outcome| match outcome {
+            Outcome::Rejected(Rejection::Bad(why)) => Err(BackendError::BadRequest(why)),
+            Outcome::Rejected(rejection) => {
+                let families = if existing.is_none() { &families[..] } else { &[] };
+                let hint = suggest_subnets(&ledger, families);
+                Err(BackendError::Conflict(format!("{rejection}{hint}")))
+            }
+            _ => Ok(()),
+        };
+        let (network, isolation) = (name.to_owned(), request.isolation);
+        let op = Op::JoinNetwork { node, user: user.to_owned(), name: network, subnets, isolation };
+        // Even a rejected command would enter the log, which earlier releases then cannot read.
+        check(ledger.preview(&op).unwrap_or_else(Outcome::Rejected))?;
+        if !existing.is_some_and(|network| network.users_on(node).any(|known| known == user)) {
+            check_member_versions(&ledger, &self.claims.mesh.view(), node)?;
+            check(propose_for_operator(&*self.ledger_client, op).await?)?;
+            tracing::info!(network = name, user, "joined a network");
+        }
+        let ledger = self.ledger_client.ledger();
+        let network = ledger.network(name).ok_or_else(|| not_used_error(name))?;
+        Ok(describe(&ledger, name, network))
+    }
+
+    /// Unregisters one user on this node, or all of them. Fails if that would leave a container on
+    /// this node in a network that the node does not use.
+    pub async fn leave(&self, name: &str, user: Option<&str>) -> Result<(), BackendError> {
+        self.claims.wait_until_joined(ADD_TIMEOUT).await?;
+        let _guard = self.leaving.write().await;
+        self.pending_leaves.resolve(name).await?;
+        let (ledger, node) = (self.ledger_client.ledger(), self.claims.me);
+        let Some(network) = ledger.network(name) else { return Ok(()) };
+        let is_selected = |known: &str| user.is_none_or(|user| user == known);
+        if user.is_some() && !network.users_on(node).any(is_selected) {
+            return Ok(());
+        }
+        if network.users_on(node).all(is_selected) {
+            self.check_no_containers(name, network)?;
+        }
+        let op = Op::LeaveNetwork { node, user: user.map(str::to_owned), name: name.to_owned() };
+        self.pending_leaves.propose(name, op).await?;
+        self.ipam.sync_with_ledger(&self.ledger_client.ledger());
+        self.publisher.publish_intent();
+        tracing::info!(network = name, user, "left a network");
+        Ok(())
+    }
+
+    fn check_no_containers(&self, name: &str, network: &Network) -> Result<(), BackendError> {
+        let leases = self.ipam.leases();
+        let addresses = leases.iter().flat_map(|lease| &lease.addresses);
+        let used: Vec<_> = addresses.filter(|address| network.contains(**address)).collect();
+        if used.is_empty() {
+            return Ok(());
+        }
+        Err(BackendError::Conflict(format!(
+            "containers on this node still use the network `{name}` ({}); `agent ps` lists them",
+            join_first(used.iter().map(ToString::to_string), MAX_LISTED)
+        )))
+    }
+
+    /// Waits until the local ledger shows whether this node uses a network. The node does not leave
+    /// any network until the returned guard is dropped.
+    pub(crate) async fn prevent_leaving(
+        &self,
+        name: &str,
+    ) -> Result<RwLockReadGuard<'_, ()>, BackendError> {
+        self.claims.wait_until_joined(ADD_TIMEOUT).await?;
+        let guard = self.leaving.read().await;
+        self.pending_leaves.resolve(name).await?;
+        Ok(guard)
+    }
+}
+
+impl NetworkBackend for Networks {
+    fn list(&self) -> Result<Vec<NetworkInfo>, BackendError> {
+        Self::list(self)
+    }
+
+    fn join(
+        &self,
+        name: String,
+        user: String,
+        request: JoinNetwork,
+    ) -> BoxFuture<'_, Result<NetworkInfo, BackendError>> {
+        Box::pin(async move { Self::join(self, &name, &user, request).await })
+    }
+
+    fn leave(&self, name: String, user: Option<String>) -> BoxFuture<'_, Result<(), BackendError>> {
+        Box::pin(async move { Self::leave(self, &name, user.as_deref()).await })
+    }
+}
+
+/// Returns the error for a network that has no user on this node.
+pub(crate) fn not_used_error(name: &str) -> BackendError {
+    BackendError::NotFound(format!(
+        "this node does not use the network `{name}`: run `agent network create {name}` on it"
+    ))
+}
+
+fn describe(ledger: &Ledger, name: &str, network: &Network) -> NetworkInfo {
+    let users = network.users.iter();
+    let mut users: Vec<NetworkUser> = users
+        .map(|(node, user)| NetworkUser { node: ledger.name_of(*node), user: user.clone() })
+        .collect();
+    users.sort_by(|left, right| left.node.cmp(&right.node));
+    let (subnets, isolation) = (network.subnets.clone(), network.isolation);
+    NetworkInfo { name: name.to_owned(), subnets, isolation, users }
+}
+
+/// Returns the end of an error message that names a free subnet of each family, if there is one.
+fn suggest_subnets(ledger: &Ledger, families: &[Family]) -> String {
+    let largest_free = |family: &Family| {
+        SUGGESTED_HOST_BITS.into_iter().find_map(|bits| ledger.free_subnet(*family, bits))
+    };
+    let free: Vec<_> =
+        families.iter().filter_map(largest_free).map(|net| net.to_string()).collect();
+    match free.len() {
+        0 => String::new(),
+        1 => format!("; {} is free", free[0]),
+        _ => format!("; {} are free", free.join(" and ")),
+    }
+}
+
+/// Fails if the cluster has no network yet and a member might not understand the command that
+/// creates one. Such a member would stop applying the ledger.
+fn check_member_versions(ledger: &Ledger, view: &MeshView, me: NodeId) -> Result<(), BackendError> {
+    if ledger.networks().next().is_some() {
+        return Ok(());
+    }
+    let (mut outdated, mut unknown) = (Vec::new(), Vec::new());
+    for (node, member) in ledger.members().filter(|(node, _)| *node != me) {
+        match view.members.get(&node) {
+            Some(known) if known.record.supports_networks() => {}
+            Some(_) => outdated.push(&member.name),
+            None => unknown.push(&member.name),
+        }
+    }
+    if !outdated.is_empty() {
+        return Err(BackendError::Conflict(format!(
+            "named networks need this version of weft on every node: upgrade {} first",
+            join_first(outdated.iter(), MAX_LISTED)
+        )));
+    }
+    if !unknown.is_empty() {
+        return Err(BackendError::NotReady(format!(
+            "the first named network needs this version of weft on every node, and the version on \
+             {} is not known: start the agent there, or see `agent status`",
+            join_first(unknown.iter(), MAX_LISTED)
+        )));
+    }
+    Ok(())
+}

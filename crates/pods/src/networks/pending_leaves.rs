@@ -1,0 +1,92 @@
+//! Tracks the commands to leave a network whose outcome is not known yet.
+//!
+//! Such a command frees this node's blocks in the network whenever it is committed, which may be
+//! long after it has timed out. Until its outcome is known, the node must not lease from them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use weft_cluster::leases::{BackendError, LedgerClient};
+use weft_host::files;
+use weft_proto::id::{NodeId, RequestId};
+use weft_proto::ledger::{Op, Outcome};
+
+/// File in `STATE_DIR` that lists the affected networks. It exists only while there are some.
+const FILE: &str = "leaving-networks.json";
+/// Longer than it takes to replace an unresponsive leader.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The pending command of each network. It is `None` if an earlier run of the agent proposed it.
+type Commands = BTreeMap<String, Option<(RequestId, Op)>>;
+
+pub(super) struct PendingLeaves {
+    path: PathBuf,
+    me: NodeId,
+    ledger_client: Arc<dyn LedgerClient>,
+    commands: Mutex<Commands>,
+}
+
+impl PendingLeaves {
+    pub(super) fn load(state_dir: &Path, me: NodeId, ledger_client: Arc<dyn LedgerClient>) -> Self {
+        let path = state_dir.join(FILE);
+        let names: Option<Vec<String>> =
+            files::read_json_if_intact(&path).unwrap_or_else(|error| {
+                tracing::error!("cannot read {}: {error}", path.display());
+                None
+            });
+        let commands = names.into_iter().flatten().map(|name| (name, None)).collect();
+        Self { path, me, ledger_client, commands: Mutex::new(commands) }
+    }
+
+    /// Records a command that leaves the network `name`, and waits for its outcome.
+    pub(super) async fn propose(&self, name: &str, op: Op) -> Result<(), BackendError> {
+        {
+            let mut commands = self.commands.lock().await;
+            commands.insert(name.to_owned(), Some((self.ledger_client.next_request(), op)));
+            if let Err(error) = self.save(&commands) {
+                commands.remove(name);
+                return Err(error);
+            }
+        }
+        match self.commit(name).await? {
+            Outcome::Rejected(rejection) => Err(BackendError::Conflict(rejection.to_string())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until the local ledger reflects the network's pending command, if there is one.
+    pub(super) async fn resolve(&self, name: &str) -> Result<(), BackendError> {
+        self.commit(name).await.map(drop)
+    }
+
+    async fn commit(&self, name: &str) -> Result<Outcome, BackendError> {
+        let Some(command) = self.commands.lock().await.get(name).cloned() else {
+            return Ok(Outcome::Done);
+        };
+        // Any command of this run makes the requests of earlier runs stale.
+        let no_op = || Op::Release { node: self.me, prefixes: Vec::new() };
+        let (request, op) = command.unwrap_or_else(|| (self.ledger_client.next_request(), no_op()));
+        let result = self.ledger_client.propose(request, op, PROPOSAL_TIMEOUT).await;
+        let (_, outcome) = result.map_err(|why| {
+            BackendError::NotReady(format!(
+                "this node is still leaving the network `{name}`: {why}"
+            ))
+        })?;
+        let mut commands = self.commands.lock().await;
+        commands.remove(name);
+        self.save(&commands).map(|()| outcome)
+    }
+
+    fn save(&self, commands: &Commands) -> Result<(), BackendError> {
+        let result = if commands.is_empty() {
+            files::remove(&self.path).map(drop)
+        } else {
+            files::replace_json(&self.path, &commands.keys().collect::<Vec<_>>())
+        };
+        let path = self.path.display();
+        result.map_err(|error| BackendError::Internal(format!("cannot write {path}: {error}")))
+    }
+}

@@ -1,0 +1,89 @@
+//! Named networks: parts of the pod CIDR that only the attachments of one network use.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::Family;
+pub use crate::ledger::Isolation;
+
+/// Maximum number of DNS names of one attachment.
+pub const MAX_NAMES_PER_ATTACHMENT: usize = 16;
+
+/// Maximum length of a DNS name without the trailing dot (RFC 1035).
+const MAX_DNS_NAME_LEN: usize = 253;
+const MAX_DNS_LABEL_LEN: usize = 63;
+
+/// Validates one of [`NetworkRequest::names`]. Container names may contain underscores.
+pub fn check_dns_name(name: &str) -> Result<(), String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+    let is_label = |label: &str| {
+        (1..=MAX_DNS_LABEL_LEN).contains(&label.len()) && label.bytes().all(is_allowed)
+    };
+    if name.len() <= MAX_DNS_NAME_LEN && name.split('.').all(is_label) {
+        return Ok(());
+    }
+    let shown: String = name.chars().take(MAX_DNS_NAME_LEN).collect();
+    Err(format!(
+        "{shown:?} is not a DNS name: it may have {MAX_DNS_NAME_LEN} characters, in labels of 1 to \
+         {MAX_DNS_LABEL_LEN} letters, digits, `_` or `-`"
+    ))
+}
+
+/// Body of `PUT /v1/networks/{name}/users/{user}`, which creates the network if it does not exist,
+/// and registers a user of it on this node. Idempotent.
+///
+/// A user is whatever must keep the network alive, such as `podman` or `docker-ID`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinNetwork {
+    /// At most one subnet per family. If this is empty, the network must exist.
+    #[serde(default)]
+    pub subnets: Vec<IpNet>,
+    /// Which traffic may enter and leave the network.
+    pub isolation: Isolation,
+}
+
+/// One network in the responses under `/v1/networks`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkInfo {
+    /// The name, which identifies the network on all nodes.
+    pub name: String,
+    /// One subnet per family, IPv4 first.
+    pub subnets: Vec<IpNet>,
+    /// Which traffic may enter and leave the network.
+    pub isolation: Isolation,
+    /// The users on all nodes.
+    pub users: Vec<NetworkUser>,
+}
+
+/// A user of a network; see [`JoinNetwork`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkUser {
+    /// Name of the user's node.
+    pub node: String,
+    /// Name of the user.
+    pub user: String,
+}
+
+/// The part of an [`AttachRequest`](super::AttachRequest) that selects a named network.
+///
+/// A repeated request keeps the attachment's addresses, adds those that are missing, and replaces
+/// its MAC address and names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkRequest {
+    /// Name of the network, which must have a user on this node.
+    pub name: String,
+    /// Allocates only this family. The default is each family of the network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub family: Option<Family>,
+    /// Specific addresses, at most one per family.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+    /// MAC address of the container's interface. The default is derived from its first address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
+    /// The DNS names under which the other containers in the network find this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+}
