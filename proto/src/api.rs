@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::attachment::AttachmentKey;
 
 pub mod cluster;
+pub mod dns;
 pub mod flows;
 pub mod load_balancer;
 pub mod multicast;

@@ -13,6 +13,7 @@ use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Mess
 use weft_proto::id::{BootstrapId, ClusterId, NodeId, RaftId, RequestId};
 use weft_proto::ledger::{Block, Command, Op, Outcome, Rejection};
 use weft_proto::wire::bgp::*;
+use weft_proto::wire::dns::*;
 use weft_proto::wire::multicast::*;
 use weft_proto::wire::v1::*;
 use weft_proto::wire::{KINDS, limit_of};
@@ -228,6 +229,9 @@ fn all() -> Vec<(String, String)> {
         setting: "a".to_owned(),
     });
     golden.add("multicast", &MulticastUpdate { session: 1, sequence: 2, announcement });
+    let records = vec![([10, 32, 0, 2].into(), vec!["db".to_owned()])];
+    golden.add("name_update", &NameUpdate { session: 1, sequence: 2, is_snapshot: true, records });
+    golden.add("name_update_reply", &NameUpdateReply { needs_snapshot: true });
     golden.add("route_query", &RouteQuery { known: Some(7) });
     let routes = [([192, 0, 2, 1].into(), [[203, 0, 113, 5].into()].into())].into();
     golden.add("route_offer", &RouteOffer { preference: 3, routes });

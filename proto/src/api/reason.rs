@@ -138,6 +138,7 @@ reasons! {
         MtuTooSmall,
         MulticastFailed,
         MulticastLimit,
+        NamesUnavailable,
         NetworkUnavailable,
         NodeAddress,
         NodeGone,

@@ -1,6 +1,7 @@
 //! All messages between nodes. Each version of a struct is frozen; see [`crate::frame`].
 
 pub mod bgp;
+pub mod dns;
 pub mod multicast;
 pub mod v1;
 
@@ -96,6 +97,8 @@ messages! {
     100 / 1 multicast::MulticastUpdate, limit 4 << 20;
     110 / 1 bgp::RouteQuery, limit 16;
     111 / 1 bgp::RouteOffer, limit 1 << 20;
+    120 / 1 dns::NameUpdate, limit 6 << 20;
+    121 / 1 dns::NameUpdateReply, limit 16;
     200 / 1 v1::ViewQuery, limit 4096;
     201 / 1 v1::ViewReply, limit 4 << 20;
     // This limit must not exceed the one for unknown kinds, or older versions would close the

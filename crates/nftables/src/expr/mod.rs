@@ -16,6 +16,7 @@ mod multicast;
 pub mod nat;
 pub mod ndp;
 pub mod queue;
+mod rewrite;
 mod steer;
 pub mod trace;
 pub mod tunnel;

@@ -6,7 +6,6 @@ use super::{REG, Rule};
 use crate::layout::signals::SOURCE_PORT_TAG;
 use weft_netlink::uapi::*;
 
-const TCP_CHECKSUM_OFFSET: u32 = 16;
 const PRIORITY_TAG: [u8; 2] = SOURCE_PORT_TAG.to_be_bytes();
 
 /// Returns the `SO_PRIORITY` that makes [`Rule::tcp_source_port_from_priority`] write `port`.
@@ -81,18 +80,6 @@ impl Rule {
             w.attr_be32(3, offset);
             w.attr_be32(4, 1);
             w.attr_be32(5, REG);
-        })
-    }
-
-    /// Writes the first two bytes of [`REG`] into the TCP header, and updates the checksum.
-    fn write_tcp_word(self, offset: u32) -> Self {
-        self.expr("payload", |w| {
-            w.attr_be32(2, NFT_PAYLOAD_TRANSPORT_HEADER);
-            w.attr_be32(3, offset);
-            w.attr_be32(4, 2);
-            w.attr_be32(5, REG);
-            w.attr_be32(6, NFT_PAYLOAD_CSUM_INET);
-            w.attr_be32(7, TCP_CHECKSUM_OFFSET);
         })
     }
 }

@@ -19,6 +19,8 @@ signals! {
     /// Packet mark of the packets to and from a virtual IP that another node has sent. A routing rule
     /// lets them pass reverse path checks. The mark is cleared before the packet is routed.
     FORWARDED_MARK: u32 = 0x48;
+    /// Packet mark of the DNS queries that the resolver forwards, in a container's network namespace.
+    RESOLVER_MARK: u32 = 0x28;
     /// The bits of a packet mark that select the routing table of an egress IP.
     EGRESS_ROUTE_MASK: u32 = 0xff00_0000;
     /// The packet mark that requests masquerading. It is kube-proxy's default, which other software

@@ -122,6 +122,8 @@ stages! {
 
     /// Sees locally generated packets before all other rules.
     TapMade: TAP, "made", Filter, LOCAL_OUT, -1000;
+    /// Exists only in the network namespaces of containers. Runs before conntrack and Docker's DNAT.
+    Resolver: RESOLVER, "output", Route, LOCAL_OUT, RAW - 50;
     /// Runs before conntrack.
     Output: NFT_TABLE, "local", Filter, LOCAL_OUT, RAW;
     /// Runs before conntrack.

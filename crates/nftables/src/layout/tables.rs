@@ -23,6 +23,8 @@ pub const SERVICES: &str = "weft-services";
 
 /// Exists while denied TCP connections are being reset.
 pub const RESET: &str = "weft-reset";
+/// Redirects DNS queries in a container's network namespace, while the resolver runs.
+pub const RESOLVER: &str = "weft-resolver";
 /// Exists while a migration recreates conntrack entries.
 pub const TAKEOVER: &str = "weft-takeover";
 /// The prefix of the tables of `agent capture` and `agent trace --watch`.

@@ -7,6 +7,7 @@ use weft_overlay::probe::{MIN_PROBE_LEN, Packet, udp_payload};
 use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Message};
 use weft_proto::wire::KINDS;
 use weft_proto::wire::bgp::{RouteOffer, RouteQuery};
+use weft_proto::wire::dns::{NameUpdate, NameUpdateReply};
 use weft_proto::wire::multicast::MulticastUpdate;
 use weft_proto::wire::v1::{self, Hello, Rumor, SyncLeaves, SyncPart};
 
@@ -99,6 +100,11 @@ pub(super) fn message(bytes: &[u8]) {
     }
     if frame.kind == MulticastUpdate::KIND {
         again::<MulticastUpdate>(&frame);
+        tried = true;
+    }
+    if [NameUpdate::KIND, NameUpdateReply::KIND].contains(&frame.kind) {
+        again::<NameUpdate>(&frame);
+        again::<NameUpdateReply>(&frame);
         tried = true;
     }
     if [RouteQuery::KIND, RouteOffer::KIND].contains(&frame.kind) {

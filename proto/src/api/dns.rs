@@ -1,0 +1,70 @@
+//! The DNS names of containers, as the agent serves them to the resolver.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// A domain that the resolver never forwards. It answers `NAME.weft.internal` like `NAME`.
+pub const SEARCH_DOMAIN: &str = "weft.internal";
+/// How long `POST /v1/names/follow` waits for a change.
+pub const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The names of one address. `GET /v1/names` returns a list of them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameRecord {
+    /// The container's address.
+    pub address: IpAddr,
+    /// The named network that contains the address.
+    pub network: String,
+    /// Name of the container's node.
+    pub node: String,
+    /// The names, in lowercase.
+    pub names: Vec<String>,
+}
+
+/// A version of an agent's name table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameCursor {
+    /// Identifies the run of the agent.
+    pub session: u64,
+    /// Number of changes in that run.
+    pub version: u64,
+}
+
+/// Body of `POST /v1/names/follow`, which responds as soon as the table is newer than `after`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowNames {
+    /// The version that the resolver has.
+    #[serde(default)]
+    pub after: Option<NameCursor>,
+    /// Why the resolver cannot serve some container, for `agent status`.
+    #[serde(default)]
+    pub problem: Option<String>,
+}
+
+/// The response to [`FollowNames`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameChanges {
+    /// The version that results from these changes.
+    pub cursor: NameCursor,
+    /// Whether `records` is the entire table.
+    pub is_snapshot: bool,
+    /// The new and the changed records.
+    pub records: Vec<NameRecord>,
+    /// The addresses that have lost their record.
+    pub removed: Vec<IpAddr>,
+}
+
+/// A container's interface in a named network, for which the resolver answers queries. It is also
+/// the body of `PUT /v1/resolver/{id}` on the socket of `weft-driver`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResolverEndpoint {
+    /// The path at which the container's network namespace is mounted.
+    pub netns: PathBuf,
+    /// Name of the network.
+    pub network: String,
+    /// The DNS servers in the container's `resolv.conf`.
+    pub servers: Vec<IpAddr>,
+}
