@@ -4,6 +4,7 @@
 mod env;
 mod error;
 pub mod fingerprint;
+mod fixed_addresses;
 pub mod keys;
 mod load_balancer;
 mod log;
@@ -30,6 +31,7 @@ use tracing_subscriber::filter::Targets;
 pub use env::{Env, MapEnv, ProcessEnv, read_settings_file};
 pub use error::{ConfigError, ConfigErrors};
 pub use fingerprint::fingerprint;
+pub use fixed_addresses::FixedRange;
 pub use keys::{
     accepted_keys, decode_key_text, has_comment_key, key_warnings, member_only_key, parse_keys,
     read_key_file,
@@ -156,6 +158,8 @@ pub struct Config {
     pub masquerade: bool,
     /// Destinations that see the pod's own address even though `masquerade` is on.
     pub no_masquerade_cidrs: Vec<IpNet>,
+    /// The ranges from which pods may request their addresses.
+    pub fixed_ranges: Vec<FixedRange>,
     /// `MULTICAST`.
     pub multicast: MulticastDomains,
     /// Whether masquerading preserves a pod's source port if that port is free.
@@ -494,6 +498,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         fast_path: fast_path != FastPathMode::Off,
         first_packet: fast_path == FastPathMode::FirstPacket,
         masquerade: r.keyword("MASQUERADE", [("on", true), ("off", false)]),
+        fixed_ranges: r.get("FIXED_ADDRESS_RANGES", Vec::new(), FixedRange::parse_list),
         multicast: r.get("MULTICAST", MulticastDomains::Off, MulticastDomains::parse),
         no_masquerade_cidrs: r.get("NO_MASQUERADE_CIDRS", Vec::new(), value::destination_cidrs),
         masquerade_keeps_ports: r.keyword("MASQUERADE_PORTS", [("random", false), ("keep", true)]),

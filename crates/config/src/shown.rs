@@ -44,6 +44,7 @@ macro_rules! displayed {
 }
 
 displayed!(u16, u32, usize, IpAddr, IpNet, SocketAddr, String, super::UplinkSelector);
+displayed!(super::FixedRange);
 
 impl Shown for PathBuf {
     fn shown(&self, _: &str) -> String {

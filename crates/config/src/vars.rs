@@ -140,6 +140,11 @@ pub const VARS: &[Var] = &[
         "It takes effect when the cluster is bootstrapped, and must be the same on every node. \
          Later, you can only add addresses.",
     ),
+    Var::new(POD_NETWORK, "FIXED_ADDRESS_RANGES", "", "NAMESPACE=CIDR, separated by commas")
+        .words(OFF)
+        .example("db=10.47.0.0/24")
+        .help("the parts of the pod CIDR from which a namespace's pods may request fixed addresses")
+        .details("No other pod gets an address from these ranges."),
     Var::new(
         CLUSTER,
         "IPALLOC_INIT",

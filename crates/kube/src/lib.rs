@@ -9,7 +9,7 @@
 //! The decision logic is pure: [`bootstrap`], [`contacts`], [`departed`], [`event_queue`],
 //! [`mounts`], [`recovery`], and most of [`missing_agents`] and `fallback`. [`Kube::request`]
 //! applies a timeout to requests and counts them. Nothing here is needed to forward packets or to
-//! serve a CNI ADD.
+//! serve a CNI ADD, except in a namespace with fixed addresses ([`pod_addresses`]).
 
 mod access;
 pub mod bootstrap;
@@ -36,6 +36,7 @@ pub mod nodes;
 pub mod objects;
 mod outage;
 mod permission;
+pub mod pod_addresses;
 mod pod_cidr;
 mod pod_names;
 pub mod problem_events;

@@ -13,7 +13,7 @@ const ANNOTATION_PREFIXES: [&str; 3] = ["weft.io/", "metallb.io/", "metallb.univ
 const CILIUM_PREFIXES: [&str; 2] = ["lbipam.cilium.io/", "io.cilium/lb-ipam-"];
 const KUBE_VIP_ANNOTATION: &str = "kube-vip.io/loadbalancerIPs";
 /// On a static pod's mirror pod, holds the UID that the container runtime knows.
-const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+pub(crate) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// The label with a node's zone.
 pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 

@@ -112,6 +112,8 @@ reasons! {
         EgressPortsLow,
         EndpointsExcluded,
         Exhausted [KeepsOut],
+        FixedAddressLost,
+        FixedRangeUnavailable [SeenByAll],
         FlowHistoryFailed,
         ForeignLease,
         ForeignNexthop,
