@@ -79,9 +79,12 @@ for triple in "${triples[@]}"; do
     cargo build --locked --profile "$profile" --target "$triple" "${flags[@]}" \
         "${packages[@]}" --bin agent
     CARGO_BUILD_TARGET=$triple bash cni-shim/build.sh "$profile" "$built/weft" "${flags[@]}"
-    # The kubectl plugin is not in the image, but a release needs it with the same linker and flags.
-    [ "$profile" != dist ] ||
-        cargo build --locked --profile dist --target "$triple" "${flags[@]}" -p weft-kubectl
+    # These are not in the image, but a release needs them with the same linker and flags.
+    if [ "$profile" = dist ]; then
+        for package in weft-kubectl weft-driver; do
+            cargo build --locked --profile dist --target "$triple" "${flags[@]}" -p "$package"
+        done
+    fi
     [ "$triple" != "$host" ] || "$built/agent" --version
     args+=(--bin-dir "$built")
 done

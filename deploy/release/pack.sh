@@ -72,45 +72,15 @@ for entry in "${programs[@]}"; do
     arch=${entry%%=*} bin_dir=${entry#*=}
 
     directory=weft-$version-linux-$arch
-    install -D -t "$work/$directory" "$bin_dir/agent" "$bin_dir/weft"
+    install -D -t "$work/$directory" "$bin_dir"/{agent,weft,weft-driver}
     install -m 644 -t "$work/$directory" LICENSE CHANGELOG.md \
-        deploy/package/{README,weft.service,weft.default}
+        deploy/package/{README,weft.service,weft.default,weft-driver.service,weft-driver.socket}
     install -m 644 "$out/weft-$version-licences.txt" "$work/$directory/LICENCES-OF-OTHERS"
     archive "$directory.tar.gz" "$directory"
 
-    root=$work/deb-$arch
-    install -D -t "$root/usr/lib/weft" "$bin_dir/agent" "$bin_dir/weft"
-    install -D -m 644 -t "$root/usr/lib/systemd/system" deploy/package/weft.service
-    install -D -m 644 deploy/package/weft.default "$root/etc/default/weft"
-    install -D -m 644 deploy/package/copyright "$root/usr/share/doc/weft/copyright"
-    gzip -9n <"$out/weft-$version-licences.txt" >"$root/usr/share/doc/weft/licences-of-others.gz"
-    gzip -9n <CHANGELOG.md >"$root/usr/share/doc/weft/NEWS.md.gz"
-    mkdir -p "$root/usr/bin" "$root/DEBIAN"
-    ln -s ../lib/weft/agent "$root/usr/bin/weft-agent"
-    install -t "$root/DEBIAN" deploy/package/{postinst,prerm,postrm}
-    echo /etc/default/weft >"$root/DEBIAN/conffiles"
-    # Count only regular files, because directory sizes differ between file systems.
-    size=$(find "$root/usr" "$root/etc" -type f -printf '%s\n' | awk '{ all += $1 } END { print int(all / 1024) + 1 }')
-    cat >"$root/DEBIAN/control" <<END
-Package: weft
-Version: ${version/-/\~}
-Architecture: $arch
-Maintainer: The weft authors <weft@localhost>
-${SOURCE:+Homepage: $SOURCE
-}Installed-Size: $size
-Recommends: iproute2
-Suggests: podman, nftables
-Section: net
-Priority: optional
-Description: multi-host container network and CNI plugin
- The agent assigns IP addresses to this machine's containers and connects them
- to containers on other machines. podman and other runtimes use it through the
- included CNI plugin. "agent lab" runs a demo cluster on one machine.
- Kubernetes nodes do not need this package: a DaemonSet runs the agent there.
-END
-    find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
     # No `~` in the file name: GitHub would replace it with a dot, and SHA256SUMS would not match.
-    dpkg-deb --root-owner-group -Zxz --build "$root" "$out/weft_${version}_$arch.deb" >/dev/null
+    bash deploy/release/deb.sh "$out/weft_${version}_$arch.deb" "$arch" "$bin_dir" \
+        "$out/weft-$version-licences.txt"
 done
 (cd "$out" && find . -type f ! -name SHA256SUMS -printf '%P\n' | sort | xargs sha256sum >"$work/sums")
 mv "$work/sums" "$out/SHA256SUMS"

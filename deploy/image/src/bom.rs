@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::rfc3339;
 
 /// The packages whose binaries are shipped.
-const SHIPPED_PACKAGES: [&str; 3] = ["weft-agent", "weft-cni-shim", "weft-kubectl"];
+const SHIPPED_PACKAGES: [&str; 4] = ["weft-agent", "weft-cni-shim", "weft-driver", "weft-kubectl"];
 
 /// A crate that is part of the binaries: its entry in `cargo metadata`, and its dependencies.
 pub(crate) struct ShippedCrate<'a> {
@@ -157,6 +157,7 @@ mod tests {
             "packages": [
                 package("weft-agent", Value::Null),
                 package("weft-cni-shim", Value::Null),
+                package("weft-driver", Value::Null),
                 package("weft-kubectl", Value::Null),
                 package("serde", registry.clone()),
                 package("cc", registry.clone()),
@@ -167,6 +168,7 @@ mod tests {
                     uses("serde", Value::Null), uses("cc", json!("build")), uses("proptest", json!("dev")),
                 ]),
                 node("weft-cni-shim", vec![uses("serde", Value::Null)]),
+                node("weft-driver", vec![]),
                 node("weft-kubectl", vec![]),
                 node("serde", vec![]), node("cc", vec![]), node("proptest", vec![]),
             ] },
@@ -175,14 +177,25 @@ mod tests {
             source = \"x\"\nchecksum = \"ab12\"\n";
         let bill = bill_of_materials(&metadata, lock, &[("glibc", "2.36")], 0).unwrap();
         let names: Vec<_> = list(&bill["components"]).map(|one| text(one, "name")).collect();
-        assert_eq!(names, ["serde", "weft-agent", "weft-cni-shim", "weft-kubectl", "glibc"]);
+        assert_eq!(
+            names,
+            ["serde", "weft-agent", "weft-cni-shim", "weft-driver", "weft-kubectl", "glibc"]
+        );
         let serde = &bill["components"][0];
         assert_eq!(serde["purl"], "pkg:cargo/serde@1.0.0");
         assert_eq!(serde["hashes"][0]["content"], "ab12");
         assert_eq!(serde["licenses"][0]["expression"], "MIT OR Zlib");
         assert!(bill["components"][1]["purl"].is_null());
         let top = &bill["dependencies"][0]["dependsOn"];
-        assert_eq!(*top, json!(["weft-agent@1.0.0", "weft-cni-shim@1.0.0", "weft-kubectl@1.0.0"]));
+        assert_eq!(
+            *top,
+            json!([
+                "weft-agent@1.0.0",
+                "weft-cni-shim@1.0.0",
+                "weft-driver@1.0.0",
+                "weft-kubectl@1.0.0"
+            ])
+        );
         assert_eq!(bill["metadata"]["timestamp"], "1970-01-01T00:00:00Z");
     }
 

@@ -90,13 +90,14 @@ mod tests {
             "packages": [
                 package("weft-agent", Value::Null, "ours"),
                 package("weft-cni-shim", Value::Null, "ours"),
+                package("weft-driver", Value::Null, "ours"),
                 package("weft-kubectl", Value::Null, "ours"),
                 package("a", json!("registry"), "Copyright X\r\n"),
                 package("b", json!("registry"), "Copyright X"),
             ],
             "resolve": { "nodes": [
                 node("weft-agent", &["a", "b"]), node("weft-cni-shim", &[]),
-                node("weft-kubectl", &[]), node("a", &[]), node("b", &[]),
+                node("weft-driver", &[]), node("weft-kubectl", &[]), node("a", &[]), node("b", &[]),
             ] },
         });
         let text = notices(&metadata);

@@ -44,6 +44,7 @@ fn pack(from: &Path, scratch: &TempDir, out: &str) -> Result<PathBuf> {
         fs::write(programs.join(&program.name), &program.bytes)?;
     }
     fs::write(programs.join("kubectl-weft"), "linux")?;
+    fs::write(programs.join("weft-driver"), "driver")?;
     let macos = scratch.join("macos");
     fs::create_dir_all(macos.join("arm64"))?;
     fs::write(macos.join("arm64/kubectl-weft"), "darwin")?;
@@ -189,6 +190,8 @@ cp "$root/etc/weft/password" "$1/key"
 # The name in the agent's hints leads to the program, whose plugin is beside it.
 echo "agent $(inside readlink -f /usr/bin/agent)"
 inside test -x /usr/lib/weft/weft
+inside test -x /usr/lib/weft/weft-driver
+inside test /usr/lib/netavark/weft -ef /usr/lib/weft/weft
 # An upgrade leaves the key, and settings that were changed.
 echo MTU=1400 >>"$root/etc/default/weft"
 inside dpkg --install /package/weft.deb
@@ -199,8 +202,8 @@ inside dpkg --remove weft
 test -e "$root/etc/weft/password"
 test ! -e "$root/usr/bin/agent"
 inside dpkg --purge weft
-for left in /etc/weft /etc/default/weft /usr/lib/weft /var/lib/weft /usr/share/doc/weft; do
-    test ! -e "$root$left" || { echo "left: $left" >&2; exit 1; }
+for left in /etc/weft /etc/default/weft /usr/lib/weft /usr/lib/netavark/weft /var/lib/weft /usr/share/doc/weft; do
+    test ! -e "$root$left" -a ! -L "$root$left" || { echo "left: $left" >&2; exit 1; }
 done
 "#;
     let scratch = TempDir::new();
@@ -281,6 +284,7 @@ if error: sys.exit(repr(error))
         .filter_map(|one| one["name"].as_str())
         .collect();
     ensure!(names.len() > 100 && names.contains(&"openraft") && names.contains(&"glibc"));
+    ensure!(names.contains(&"bollard"), "the driver's crates are missing");
     ensure!(!names.contains(&"proptest") && !names.contains(&"weft-tests"), "{names:?}");
 
     let scratch = TempDir::new();
