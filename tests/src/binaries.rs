@@ -19,6 +19,11 @@ pub fn shim() -> Result<PathBuf> {
     find("weft")
 }
 
+/// Returns the path of the driver for Docker.
+pub fn driver() -> Result<PathBuf> {
+    find("weft-driver")
+}
+
 /// Returns the path of the kubectl plugin.
 pub fn kubectl_plugin() -> Result<PathBuf> {
     find("kubectl-weft")

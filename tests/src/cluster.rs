@@ -357,7 +357,7 @@ fn start_api_server(plan: &Topology) -> Result<ApiServer> {
 }
 
 /// Returns `target/weft-logs/TEST`, where the logs are kept for debugging a failed test.
-fn log_directory(cluster: &str) -> Option<PathBuf> {
+pub(crate) fn log_directory(cluster: &str) -> Option<PathBuf> {
     let current_exe = std::env::current_exe().ok()?;
     let target = current_exe.ancestors().find(|path| path.ends_with("target"))?;
     let thread = std::thread::current();

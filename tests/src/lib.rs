@@ -17,6 +17,7 @@ pub mod conditions;
 pub mod cpu_pin;
 pub mod datagrams;
 pub mod dns_client;
+pub mod engines;
 pub mod env;
 pub mod fault_log;
 pub mod kubernetes;

@@ -382,7 +382,7 @@ impl Drop for KubeNode {
 
 /// Returns the PID of a node's init process, which is the only child of `unshare` once that is
 /// running.
-fn find_init_pid(launcher: u32) -> Option<u32> {
+pub(crate) fn find_init_pid(launcher: u32) -> Option<u32> {
     let children = fs::read_to_string(format!("/proc/{launcher}/task/{launcher}/children")).ok()?;
     let child: u32 = children.split_whitespace().next()?.parse().ok()?;
     // Before it execs `unshare`, the script has other children, which share its PID namespace.

@@ -17,6 +17,7 @@ mod detours;
 mod diagnose;
 mod disk_warnings;
 mod disks;
+mod docker;
 mod docker_firewall;
 mod dry_run;
 mod dual_stack;

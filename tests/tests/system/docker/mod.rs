@@ -1,0 +1,3 @@
+//! Docker, podman 5 and Nomad on real container hosts.
+
+mod hosts;
