@@ -12,6 +12,7 @@ mod compare;
 mod compile;
 mod datapath;
 mod detach;
+mod docker;
 mod hot_paths;
 mod packets;
 mod scale;
@@ -31,6 +32,7 @@ usage: bench BENCHMARK [ARGUMENT]...
   compile [PODS] [POLICIES]       time and memory of the policy compiler
   datapath [setups|paths|new]...  latency, throughput and CPU time of traffic, compared with other network setups
   detach                          DEL of a pod that has had traffic, with and without an API server
+  docker                          round trips and start time of Docker containers, compared with Swarm's overlay
   hot-path NAME COUNT             run a pure hot path COUNT times, for `check`
   meshes COUNT                    run COUNT meshes with real QUIC in this process, for `scale quic`
   packets                         effect of policies on connection rate and latency
@@ -54,6 +56,7 @@ fn main() -> Result<ExitCode> {
         Some("compile") => compile::run(&rest),
         Some("datapath") => datapath::run(&rest),
         Some("detach") => detach::run(),
+        Some("docker") => docker::run(),
         Some("hot-path") => hot_paths::run(&rest),
         Some("meshes") => scale::quic::run_child(&rest),
         Some("packets") => packets::run(),
