@@ -2,11 +2,13 @@
 #   make demo                     run a sample shop on this machine, with a map in the browser, until Ctrl-C
 #   make lab [ARGS="--nodes 5"]   run a cluster on this machine until Ctrl-C
 #   make programs                 build the agent and the CNI plugin, in target/programs
-#   make build                    the same, plus the kubectl plugin and the tools for tests
+#   make build                    the same, plus the Docker driver, the kubectl plugin and the tools for tests
 #   make test                     run all tests, including those with real packets (root or sudo);
 #                                 ARGS="faults:: chaos::" selects tests by name
 #   make smoke                    send real packets through every feature, on the lab's build
 #   make test-quick ARGS=policy::   run system tests on an unoptimized, incremental build
+#   make test-engines             all tests with Docker, podman and Nomad, on Docker 20.10, 26 and the
+#                                 newest version; DOCKER=trixie: only on that Debian suite's version
 #   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run;
 #                                 JOBS=3: three tests at a time, with nextest
 #   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
@@ -25,6 +27,7 @@
 #   make bench-ui                 overhead of the web UI and of listing flows
 #   make bench-load-balancer      the load balancer with 1,000 addresses, compared with one
 #   make bench-multicast          multicast, compared with a bridge that floods over VXLAN
+#   make bench-docker             Docker containers on weft, compared with Swarm's overlay; DOCKER as above
 #   make bench-policy             overhead of 10,000 network policies over 10,000 pods
 #   make bench-services [ARGS=scaling]   the service proxy, compared with kube-proxy and at scale
 #   make bench-scale [ARGS="mesh --nodes 10,100"]   scale to 5,000 nodes; results in docs/reference/scale/
@@ -73,6 +76,7 @@ export WEFT_BIN_DIR := $(CURDIR)/$(BIN)
 # takes half the time.
 LAB := $(if $(wildcard target/$(TRIPLE)/release/agent),programs,lab-programs)
 export WEFT_CACHE ?= $(HOME)/.cache/weft
+export WEFT_DOCKER ?= $(firstword $(DOCKER))
 # Everything that tests run has overflow checks. Images and benchmarks are built without them.
 export CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS ?= true
 image push release: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := false
@@ -94,6 +98,7 @@ endif
 
 .PHONY: programs build lab demo lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
 .PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-memory bench-multicast release-check test-kernels test-quick smoke build-tests bpf bpf-check
+.PHONY: engines test-engines
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -111,7 +116,7 @@ programs lab-programs:
 
 build: programs
 	cargo build --release --locked --workspace --bins
-	@cd target/$(TRIPLE)/release && ln -f agent bench e2e-server kubectl-weft weft-image $(CURDIR)/$(BIN)
+	@cd target/$(TRIPLE)/release && ln -f agent bench e2e-server kubectl-weft weft-driver weft-image $(CURDIR)/$(BIN)
 
 build-tests: build
 	$(CARGO_TEST) --no-run
@@ -124,9 +129,18 @@ lab demo:
 	@ln -sf $(LAB)/agent target/agent
 	$(SUDO) target/agent lab $(if $(filter demo,$@),--demo )$(ARGS)
 
+# Installs what the tests with container engines need.
+engines:
+	@bash tests/engines/install
+
+# On a machine that cannot get the engines, `tests/unsupported` reports their tests as skipped.
+ENGINES_IF_NEEDED := $(if $(findstring docker,$(or $(ARGS),docker)),\
+    ! bash tests/engines/install --check 2>/dev/null || bash tests/engines/install,:)
+
 # Test filters go after the `--`, because cargo accepts only one before it.
 test:
 	@bash tests/setup.sh test
+	@$(ENGINES_IF_NEEDED)
 	@$(MAKE) --no-print-directory build
 	@skip=$$(bash tests/unsupported) && if cargo nextest --version >/dev/null 2>&1; then \
 	    set -x; cargo nextest run --release --locked --workspace -- $(ARGS) $$skip; \
@@ -140,12 +154,24 @@ test-quick: QUICK := --config .cargo/quick.toml --release --locked --workspace
 test-quick: export WEFT_BIN_DIR := $(CURDIR)/target/quick
 test-quick:
 	@bash tests/setup.sh test
+	@$(ENGINES_IF_NEEDED)
 	cargo build $(QUICK) --bin agent --bin weft --bin kubectl-weft --bin e2e-server \
-	    --bin weft-image --test system
+	    --bin weft-driver --bin weft-image --test system
 	@mkdir -p $(WEFT_BIN_DIR)
-	@cd target/$(TRIPLE)/release && ln -f agent weft kubectl-weft e2e-server weft-image $(WEFT_BIN_DIR)
+	@cd target/$(TRIPLE)/release && ln -f agent weft kubectl-weft e2e-server weft-driver weft-image $(WEFT_BIN_DIR)
 	@skip=$$(bash tests/unsupported) && \
 	    bash tests/run.sh 'cargo test $(QUICK) --test system' $(ARGS) $$skip
+
+# Includes the tests that are too slow for `make test`. A failure on one version does not stop the others.
+test-engines: SUITES := $(or $(DOCKER),bookworm trixie sid)
+test-engines:
+	@bash tests/setup.sh test
+	@bash tests/engines/install $(SUITES)
+	@$(MAKE) --no-print-directory build
+	@failed=; for suite in $(SUITES); do echo "== Docker from $$suite"; \
+	    WEFT_DOCKER=$$suite bash tests/run.sh '$(CARGO_TEST) --test system' \
+	        $(or $(ARGS),docker::) --include-ignored || failed+=" $$suite"; \
+	done; [ -z "$$failed" ] || { echo "failed with Docker from$$failed" >&2; exit 1; }
 
 .PHONY: reference
 reference:
@@ -318,6 +344,7 @@ bench-compare:
 	    $(SUDO) env WEFT_PREVIOUS_BIN_DIR=$$previous WEFT_BIN_DIR=$$current $(BIN)/bench compare
 
 bench-services: kubernetes
+bench-docker: engines
 
 bench-%:
 	@bash tests/setup.sh $(if $(filter check,$*),bench,test)

@@ -90,6 +90,8 @@ if [ "$purpose" = test ]; then
     need crun crun
     need util-linux nsenter unshare setpriv
     need bsdutils script
+    # PID 1 of the hosts that test the Debian package.
+    need systemd systemctl systemd-analyze
 fi
 case $purpose in
 vm)

@@ -28,7 +28,7 @@ jobs:
           persist-credentials: false
           # Upgrades are tested from an earlier version.
           fetch-depth: 0
-      # Kubernetes for the end-to-end tests comes from conda-forge.
+      # Kubernetes, Compose, podman 5 and Nomad come from conda-forge.
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
@@ -39,7 +39,7 @@ jobs:
             /usr/local/cargo/registry
             ~/.cache/weft
             target
-          key: ${{ matrix.stage }}-1.95.0-${{ hashFiles('Cargo.lock', 'tests/kubernetes/build') }}
+          key: ${{ matrix.stage }}-1.95.0-${{ hashFiles('Cargo.lock', 'tests/kubernetes/build', 'tests/engines/install') }}
       - env:
           STAGE: ${{ matrix.stage }}
         run: |

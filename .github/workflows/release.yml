@@ -17,7 +17,8 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95.0-bookworm
-      options: --privileged
+      # The disks of the test hosts need a file system that is not an overlay.
+      options: --privileged --volume /var/tmp
     timeout-minutes: 360
     permissions:
       contents: read
@@ -27,7 +28,7 @@ jobs:
           persist-credentials: false
           # Upgrades are tested from earlier commits.
           fetch-depth: 0
-      # Kubernetes for the end-to-end tests comes from conda-forge.
+      # Kubernetes, Compose, podman 5 and Nomad come from conda-forge.
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none

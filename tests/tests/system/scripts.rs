@@ -243,6 +243,30 @@ fn a_failed_test_is_not_retried() -> Result {
     MockMachine::new(&[limits])?.run("tests/run.sh", &["cargo test"]).map(drop)
 }
 
+/// What `apt-get indextargets` prints on Debian 12.
+const DEBIAN_12_SOURCES: &str = "echo http://mirror.example/debian/ bookworm main";
+
+#[test]
+fn tests_with_container_engines_are_skipped_on_other_distributions() -> Result {
+    let ubuntu = "echo http://mirror.example/ubuntu/ noble main";
+    let tools = [("uname", "echo 7.0.1"), ("unshare", ""), ("micromamba", ""), ("apt-get", ubuntu)];
+    let machine = MockMachine::new(&tools)?;
+    ensure!(machine.run("tests/unsupported", &[])? == "--skip docker::\n");
+    let error = machine.run("tests/engines/install", &[]).err();
+    ensure!(error.is_some_and(|error| error.to_string().contains("need Debian 12")));
+    Ok(())
+}
+
+#[test]
+fn a_failed_download_of_an_engine_leaves_no_partial_installation() -> Result {
+    let apt =
+        format!("case $* in indextargets*) {DEBIAN_12_SOURCES} ;; *download*) exit 100 ;; esac");
+    let machine = MockMachine::new(&[("apt-get", &apt), ("micromamba", "")])?;
+    ensure!(machine.run("tests/engines/install", &[]).is_err(), "the failure was ignored");
+    ensure!(!machine.0.join(".cache/weft/engines/runtime").exists());
+    Ok(())
+}
+
 #[test]
 fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
     for (release, legacy_status, expected) in [
@@ -263,7 +287,12 @@ fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
         ("7.0.1", 1, "iptables_legacy"),
     ] {
         let (uname, unshare) = (format!("echo {release}"), format!("exit {legacy_status}"));
-        let machine = MockMachine::new(&[("uname", &uname), ("unshare", &unshare)])?;
+        let machine = MockMachine::new(&[
+            ("uname", &uname),
+            ("unshare", &unshare),
+            ("apt-get", DEBIAN_12_SOURCES),
+            ("micromamba", ""),
+        ])?;
         let options = machine.run("tests/unsupported", &[])?;
         let expected = expected.split_whitespace().flat_map(|filter| ["--skip", filter]);
         ensure!(options.split_whitespace().eq(expected), "{release}: {options}");
