@@ -10,7 +10,7 @@ use weft_ipam::Ledger;
 use weft_ipam::ledger::SnapshotV1;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::RequestId;
-use weft_proto::ledger::{Command, Op};
+use weft_proto::ledger::{Command, Isolation, Op};
 use weft_proto::wire::limit_of;
 
 /// Returns a ledger in which every field is populated.
@@ -53,6 +53,14 @@ const GOLDEN: &str = "\
     04200809000a000b0408000a0909092002000a0000001701fd000000000000000000000000000000\
     78187468652061646472657373206c696573206f757473696465";
 
+const GOLDEN_V2: &str = "\
+    5746002202000000000000c705fbe8030107070707070707070707070707070707fbf40101000a00\
+    000018000101010101010101010101010101010101056e6f6465310202000a0000001d0005000a00\
+    00801e00040001eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee0100050501000201070707070707070707\
+    07070707070707030004030101010101010101010101010101010101000a0000801e040503010101\
+    0101010101010101010101010101000a0000001d0501016e01000a00008019010101010101010101\
+    0101010101010101010175";
+
 #[test]
 fn the_format_is_frozen() {
     let bytes = sample().encode();
@@ -65,6 +73,16 @@ fn the_format_is_frozen() {
     );
     assert_eq!(Ledger::decode(&bytes), Ok(sample()));
     assert_eq!(Ledger::decode(&Ledger::new().encode()), Ok(Ledger::new()));
+}
+
+#[test]
+fn version_2_is_frozen() {
+    let mut log = Log::with_nodes(&["10.0.0.0/24"], 500, 1);
+    let (user, name, subnets) = ("u".into(), "n".into(), vec![net("10.0.0.128/25")]);
+    log.run(Op::JoinNetwork { node: node(1), user, name, subnets, isolation: Isolation::Isolated });
+    log.claim(1, "10.0.0.130");
+    log.acquire(1, 1);
+    assert_eq!(hex(&log.ledger.encode()), GOLDEN_V2);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Message};
 use weft_proto::id::{BootstrapId, ClusterId, NodeId, RaftId, RequestId};
-use weft_proto::ledger::{Block, Command, Op, Outcome, Rejection};
+use weft_proto::ledger::{Block, Command, Isolation, Op, Outcome, Rejection};
 use weft_proto::wire::bgp::*;
 use weft_proto::wire::dns::*;
 use weft_proto::wire::multicast::*;
@@ -88,6 +88,15 @@ fn ops() -> Vec<Op> {
         Op::Transfer { from: NODE, to: OTHER, prefix: net("fd00::8/125") },
         Op::Evict { node: OTHER },
         Op::Grow { range: net("10.0.0.0/8") },
+        Op::JoinNetwork {
+            node: NODE,
+            user: "u".into(),
+            name: "n".into(),
+            subnets: nets(),
+            isolation: Isolation::Internal,
+        },
+        Op::LeaveNetwork { node: NODE, user: Some("u".into()), name: "n".into() },
+        Op::Reassign { node: NODE, address: "10.32.0.9".parse().unwrap(), from: OTHER, as_of: 12 },
     ]
 }
 
@@ -105,6 +114,7 @@ fn outcomes() -> Vec<Outcome> {
         Rejection::OutOfRange { prefix, ranges: nets(), why: "w".into() },
         Rejection::Stale(REQUEST),
         Rejection::Bad("b".into()),
+        Rejection::Network("n".into()),
     ];
     let done =
         [Outcome::Done, Outcome::Joined { cluster: CLUSTER }, Outcome::Granted(vec![block()])];

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use weft_cluster::leases::transfers::NONE_FREE_REASON;
 use weft_cluster::leases::{BackendError, LeaseMetadata};
 use weft_ipam::ledger::Network;
 use weft_proto::Family;
@@ -131,8 +132,26 @@ impl AddressClaims {
             }
             AddressSource::Requested(address) => {
                 let _ = tokio::time::timeout(timeout, self.ipam.wait_admitted()).await;
-                self.claim_address(key, address, metadata, timeout).await.map(|()| address)
+                let result = self.claim_address(key, address, metadata, timeout).await;
+                result.map(|()| address).map_err(|error| self.explain_duplicate(address, error))
             }
+        }
+    }
+
+    /// Rewords the error for an address that another container holds. The original texts are those
+    /// of Weave Net's API.
+    fn explain_duplicate(&self, address: IpAddr, error: BackendError) -> BackendError {
+        let is_duplicate = match &error {
+            BackendError::Conflict(why) => why.ends_with(NONE_FREE_REASON),
+            other => matches!(other, BackendError::Held(_)),
+        };
+        let ledger = self.ledger_client.ledger();
+        match ledger.owner_of(address) {
+            Some(block) if is_duplicate => BackendError::Conflict(format!(
+                "{address} is already in use on node {}; `agent ps` there shows by which container",
+                ledger.name_of(block.owner)
+            )),
+            _ => error,
         }
     }
 }

@@ -55,6 +55,7 @@ mod moved_machines;
 mod multicast;
 mod mutants;
 mod nat;
+mod networks;
 mod node_environment;
 mod packages;
 mod packet_path;

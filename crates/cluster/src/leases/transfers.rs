@@ -29,6 +29,8 @@ const FRAGMENT_RETURN_INTERVAL: Duration = Duration::from_secs(300);
 /// The reason with which a node declines a peer's request for addresses while its own pods wait for
 /// some. The node may have addresses to spare soon. Requesters match this text.
 pub(super) const PODS_WAITING_REASON: &str = "pods wait for addresses here";
+/// The reason given for not transferring addresses that are in use.
+pub const NONE_FREE_REASON: &str = "none free";
 
 /// In-memory state of the pending prefix transfers, in addition to what is persisted on disk.
 #[derive(Debug, Default)]
@@ -190,7 +192,7 @@ impl Donations {
                 return Ok(DonateReply::Nothing { why: PODS_WAITING_REASON.into() });
             }
             let Some(prefix) = state.table.pick_donation(family, request.address) else {
-                return Ok(DonateReply::Nothing { why: "none free".into() });
+                return Ok(DonateReply::Nothing { why: NONE_FREE_REASON.into() });
             };
             let guard = self
                 .try_lock(prefix)

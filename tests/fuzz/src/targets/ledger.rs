@@ -7,7 +7,7 @@ use weft_ipam::Ledger;
 use weft_proto::Family;
 use weft_proto::frame::Frame;
 use weft_proto::id::{ClusterId, NodeId, RequestId};
-use weft_proto::ledger::{Command, Op};
+use weft_proto::ledger::{Command, Isolation, Op};
 use weft_proto::wire::v1::LedgerDelta;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -40,6 +40,16 @@ fn history() -> (Ledger, Vec<Command>) {
         Op::Release { node: node(2), prefixes: net("10.32.0.4/30").into_iter().collect() },
         Op::Evict { node: node(3) },
         Op::Grow { range: net("10.32.0.0/21").unwrap_or_default() },
+        Op::JoinNetwork {
+            node: node(1),
+            user: "u".to_owned(),
+            name: "app".to_owned(),
+            subnets: net("10.32.7.0/24").into_iter().collect(),
+            isolation: Isolation::None,
+        },
+        Op::Claim { node: node(1), address: [10, 32, 7, 7].into() },
+        Op::Reassign { node: node(2), address: [10, 32, 7, 7].into(), from: node(1), as_of: 99 },
+        Op::LeaveNetwork { node: node(1), user: None, name: "app".to_owned() },
     ];
     let mut ledger = Ledger::new();
     let commands: Vec<Command> = (1..)
@@ -102,8 +112,8 @@ pub(super) fn snapshots() -> Vec<Vec<u8>> {
 /// Fuzzes a snapshot or its payload. It must either be rejected with a descriptive error, or yield
 /// a valid ledger that stays valid after another command.
 pub(super) fn snapshot(bytes: &[u8]) {
-    let framed = Frame { kind: 34, version: 1, payload: bytes.to_vec() }.to_bytes();
-    for bytes in [bytes, &framed] {
+    let framed = |version| Frame { kind: 34, version, payload: bytes.to_vec() }.to_bytes();
+    for bytes in [bytes, &framed(1), &framed(2)] {
         match Ledger::decode(bytes) {
             Ok(mut ledger) => {
                 assert_invariants(&ledger);

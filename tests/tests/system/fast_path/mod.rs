@@ -273,7 +273,7 @@ fn service_and_direct_connections_from_one_port_stay_separate() -> Result {
 }
 
 /// Installs counters for the IPv4 and IPv6 packets that a node forwards on the slow path.
-fn install_forward_counters(node: &Node) -> Result {
+pub(crate) fn install_forward_counters(node: &Node) -> Result {
     let rules = "table ip proxy { counter seen { }; chain f { type filter hook forward priority -5; counter name seen; }; }";
     node.exec(&["nft", &format!("{rules}; {}", rules.replace(" ip ", " ip6 "))]).map(drop)
 }
@@ -287,6 +287,20 @@ fn forwarded_packets(node: &Node, address: IpAddr) -> Result<u64> {
     listed["nftables"][1]["counter"]["packets"].as_u64().context("no counter")
 }
 
+/// Waits until the packets of `stream` to `address` bypass the counters of
+/// [`install_forward_counters`] on all nodes.
+pub(crate) fn wait_for_bypass(cluster: &Cluster, stream: &SteadyStream, address: IpAddr) -> Result {
+    let nodes = cluster.nodes();
+    let sum = || nodes.iter().map(|node| forwarded_packets(node, address)).sum::<Result<u64>>();
+    let what = format!("packets to {address} over {} to skip the stack", nodes[0].plan.address);
+    wait_until(&what, WAIT_TIMEOUT, || {
+        let (echoed, packets) = (stream.echoed(), sum()?);
+        wait_until("100 more echoes", WAIT_TIMEOUT, || Ok(stream.echoed() > echoed + 100))?;
+        Ok(sum()? < packets + 20)
+    })
+    .map(drop)
+}
+
 #[test]
 fn both_families_take_the_fast_path_over_either_underlay() -> Result {
     for underlay in ["192.0.2.0/24", "fd00:5e::/64"] {
@@ -298,29 +312,12 @@ fn both_families_take_the_fast_path_over_either_underlay() -> Result {
         cluster.nodes().iter().try_for_each(install_forward_counters)?;
         for server in &pods[1..] {
             for address in server.result.addresses().iter().map(ipnet::IpNet::addr) {
-                let sum = || {
-                    cluster
-                        .nodes()
-                        .iter()
-                        .map(|node| forwarded_packets(node, address))
-                        .sum::<Result<u64>>()
-                };
                 let stream = SteadyStream::start_in(
                     &pods[0].netns(),
                     &server.netns(),
                     SocketAddr::new(address, 0),
                 )?;
-                wait_until(
-                    &format!("packets to {address} over {underlay} to skip the stack"),
-                    WAIT_TIMEOUT,
-                    || {
-                        let (echoed, packets) = (stream.echoed(), sum()?);
-                        wait_until("100 more echoes", WAIT_TIMEOUT, || {
-                            Ok(stream.echoed() > echoed + 100)
-                        })?;
-                        Ok(sum()? < packets + 20)
-                    },
-                )?;
+                wait_for_bypass(&cluster, &stream, address)?;
             }
             // Full-size and GSO packets.
             bulk(&pods[0], server, 16 << 20)?;

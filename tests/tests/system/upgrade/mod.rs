@@ -5,6 +5,7 @@ mod common;
 mod first_packet;
 mod load_balancer;
 mod mixed;
+mod networks;
 mod plugin;
 mod policy;
 mod rolling;

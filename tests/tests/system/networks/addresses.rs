@@ -1,0 +1,119 @@
+//! Creating and removing named networks, and leasing their addresses.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
+
+use super::{create, lease, release, request_lease};
+use crate::diagnose::wait_for_output;
+
+fn expect_error(node: &Node, network: &Value, code: u16, expected: &str) -> Result {
+    let response = request_lease(node, "refused", network)?;
+    let text = response.text();
+    ensure!(response.code == code && text.contains(expected), "{}: {text}", response.code);
+    let leases = node.request("GET", "/v1/attachments", b"")?.text();
+    ensure!(!leases.contains("refused"), "a failed request has left a lease: {leases}");
+    Ok(())
+}
+
+#[test]
+fn a_network_is_the_same_on_every_node_until_the_last_one_leaves() -> Result {
+    let cluster = Cluster::builder().nodes(2).start()?;
+    let (first, second) = (cluster.node(1), cluster.node(2));
+    let format_of = |node: &Node| std::fs::read_to_string(node.spec().state_dir().join("form"));
+    wait_for_output(first, "network create app", 1, &["needs a subnet; 10.47.255.0/24 is free"])?;
+    wait_for_output(first, "network create app --subnet 10.32.0.0/16", 1, &["a block of node"])?;
+    ensure!(format_of(first)?.contains("\"form\": 1"), "a rejection must allow a downgrade");
+    create(first, "app --subnet 10.47.255.0/24")?;
+    for (line, code, expected) in [
+        ("ls", 0, "app   10.47.255.0/24  isolated  n1"),
+        ("create app --subnet 10.47.1.0/24", 1, "already exists with 10.47.255.0/24"),
+        ("create app --internal", 1, "this request is for an internal network"),
+        ("create web --subnet 10.47.255.0/25", 1, "of the network `app`; 10.47.254.0/24 is free"),
+        ("create web --subnet 192.168.7.0/24", 1, "not inside the pod CIDR 10.32.0.0/12"),
+        ("create web --subnet nonsense", 1, "is not a CIDR"),
+        ("rm web", 1, "there is no network `web`"),
+    ] {
+        wait_for_output(second, &format!("network {line}"), code, &[expected])?;
+    }
+    expect_error(second, &json!({"name": "app"}), 404, "agent network create app")?;
+    create(second, "app")?;
+    lease(second, "web", &json!({"name": "app"}))?;
+    release(second, "web")?;
+    wait_for_output(first, "network rm app", 0, &["still used on n2"])?;
+    wait_for_output(second, "network rm app", 0, &["is deleted"])?;
+    create(first, "web --subnet 10.47.255.0/25")?;
+    wait_until("the new state format", WAIT_TIMEOUT, || {
+        Ok(format_of(second)?.contains("\"form\": 2"))
+    })
+    .map(drop)
+}
+
+#[test]
+fn every_address_is_leased_once_and_moves_when_it_is_free() -> Result {
+    const USABLE_ADDRESSES: usize = 29;
+    let cluster = Cluster::builder().nodes(2).start()?;
+    cluster.nodes().iter().try_for_each(|node| create(node, "app --subnet 10.47.1.0/27"))?;
+    let (first, second, any) = (cluster.node(1), cluster.node(2), json!({"name": "app"}));
+    let lease_many = |node: &Node, count: usize| -> Result<Vec<IpAddr>> {
+        let lease_one = |number| Ok(lease(node, &format!("c{number}"), &any)?.addresses[0]);
+        (0..count).map(lease_one).collect()
+    };
+    let (on_first, on_second) = std::thread::scope(|scope| {
+        let on_first = scope.spawn(|| lease_many(first, 15));
+        let on_second = lease_many(second, USABLE_ADDRESSES - 15);
+        (on_first.join().ok().context("the thread panicked"), on_second)
+    });
+    let (on_first, on_second) = (on_first??, on_second?);
+    let distinct: BTreeSet<_> = on_first.iter().chain(&on_second).copied().collect();
+    let expected: BTreeSet<_> = (2..31).map(|host| IpAddr::from([10, 47, 1, host])).collect();
+    ensure!(distinct == expected, "{distinct:?}");
+    expect_error(second, &any, 503, "no free address of 10.47.1.0/27")?;
+
+    let specific = json!({"name": "app", "addresses": [on_first[3]]});
+    expect_error(first, &specific, 409, "is already in use")?;
+    expect_error(second, &specific, 409, "is already in use")?;
+    release(first, "c3")?;
+    ensure!(lease(second, "moved", &specific)?.addresses == [on_first[3]]);
+    expect_error(first, &specific, 409, "is already in use")?;
+    release(first, "c7")?;
+    ensure!(lease(second, "last", &any)?.addresses == [on_first[7]]);
+    Ok(())
+}
+
+#[test]
+fn without_a_quorum_a_node_leases_from_its_blocks_unless_it_is_leaving() -> Result {
+    let mut cluster = Cluster::builder().nodes(3).start()?;
+    let (kept, left) = (json!({"name": "kept"}), json!({"name": "left"}));
+    let node = cluster.node(1);
+    create(node, "kept --subnet 10.47.1.0/24")?;
+    create(node, "left --subnet 10.47.2.0/24")?;
+    for network in [&kept, &left] {
+        lease(node, "first", network)?;
+        release(node, "first")?;
+    }
+    wait_until("three voters", WAIT_TIMEOUT, || Ok(node.status()?.consensus.voters.len() == 3))?;
+    cluster.node_mut(2).kill9()?;
+    cluster.node_mut(3).kill9()?;
+
+    let node = cluster.node(1);
+    create(node, "kept --subnet 10.47.1.0/24")?;
+    lease(node, "second", &kept)?;
+    let pending_file = node.spec().state_dir().join("leaving-networks.json");
+    let response = node.request("DELETE", "/v1/networks/left", b"")?;
+    ensure!(response.code == 503 && pending_file.exists(), "{}", response.text());
+    expect_error(node, &left, 503, "still leaving the network")?;
+
+    cluster.node_mut(1).kill9()?;
+    for number in 1..=3 {
+        cluster.node_mut(number).start()?;
+    }
+    cluster.wait_ready()?;
+    wait_for_output(cluster.node(1), "network create left --subnet 10.47.2.0/24", 0, &[])?;
+    lease(cluster.node(1), "third", &left)?;
+    ensure!(!pending_file.exists());
+    Ok(())
+}

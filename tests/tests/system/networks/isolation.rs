@@ -1,0 +1,143 @@
+//! What the containers of a named network can and cannot reach.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::ensure;
+use serde_json::json;
+use weft_lab::netns::Netns;
+use weft_proto::names::LEASES_FILE;
+use weft_tests::stream::SteadyStream;
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
+
+use super::{Container, create, is_answered, release, wait_reach};
+use crate::diagnose::wait_for_output;
+use crate::fast_path::{install_forward_counters, wait_for_bypass};
+
+const RANGES: &str = "10.32.0.0/12,fd00:77::/48";
+const APP: &str = "app --subnet 10.47.1.0/24 --subnet fd00:77:0:f001::/64";
+const OTHER: &str = "other --subnet 10.47.2.0/24 --subnet fd00:77:0:f002::/64";
+const INTERNAL: &str = "back --subnet 10.47.3.0/24 --subnet fd00:77:0:f003::/64 --internal";
+
+/// A UDP socket that detects packets even if replies are dropped.
+struct Receiver(UdpSocket);
+
+impl Receiver {
+    fn open(netns: &Netns, address: IpAddr) -> Result<Self> {
+        let socket = netns.run(|| UdpSocket::bind((address, 0)))??;
+        socket.set_read_timeout(Some(Duration::from_millis(50)))?;
+        Ok(Self(socket))
+    }
+
+    /// Sends a datagram to this socket. Its payload names the sender.
+    fn send_from(&self, netns: &Netns, source: IpAddr) -> Result {
+        let socket = netns.run(|| UdpSocket::bind((source, 0)))??;
+        socket.send_to(netns.name().as_bytes(), self.0.local_addr()?)?;
+        Ok(())
+    }
+
+    /// Sends datagrams from `allowed` until one arrives, and fails if another one arrives first.
+    fn expect_only(&self, allowed: &Netns, source: IpAddr) -> Result {
+        let mut buffer = [0; 128];
+        let mut received = None;
+        wait_until("a datagram", WAIT_TIMEOUT, || {
+            self.send_from(allowed, source)?;
+            received = self.0.recv(&mut buffer).ok();
+            Ok(received.is_some())
+        })?;
+        let sender = String::from_utf8_lossy(&buffer[..received.unwrap_or_default()]);
+        ensure!(sender == allowed.name(), "{sender} has reached {:?}", self.0.local_addr());
+        Ok(())
+    }
+}
+
+#[test]
+fn networks_are_isolated_from_each_other_and_from_pods() -> Result {
+    let cluster = Cluster::builder().nodes(2).range(RANGES).start()?;
+    // Each member is (network, namespace, an address of each family).
+    let mut members: Vec<(&str, Netns, Vec<IpAddr>)> = Vec::new();
+    for node in cluster.nodes() {
+        for (name, arguments) in [("app", APP), ("other", OTHER), ("back", INTERNAL)] {
+            create(node, arguments)?;
+            let container = Container::start(node, &json!({"name": name}))?;
+            members.push((name, container.netns, container.attachment.addresses));
+        }
+        let pod = node.add_pod()?;
+        let addresses = pod.result.addresses().iter().map(ipnet::IpNet::addr).collect();
+        members.push(("pods", pod.netns(), addresses));
+    }
+    let peer_of = |index: usize| &members[(index + members.len() / 2) % members.len()];
+    for (index, (_, netns, _)) in members.iter().enumerate() {
+        peer_of(index).2.iter().try_for_each(|address| wait_reach(netns, *address))?;
+    }
+    for (index, (network, netns, addresses)) in members.iter().enumerate() {
+        for (family, address) in addresses.iter().enumerate() {
+            let receiver = Receiver::open(netns, *address)?;
+            for (_, sender, sources) in members.iter().filter(|member| member.0 != *network) {
+                receiver.send_from(sender, sources[family])?;
+            }
+            receiver.expect_only(&peer_of(index).1, peer_of(index).2[family])?;
+        }
+    }
+
+    // Neither a container nor a host on the LAN gets in with an address of the network.
+    let ((_, victim, addresses), (_, intruder, _)) = (&members[0], &members[1]);
+    let (forged, lan) = (IpAddr::from([10, 47, 1, 200]), cluster.underlay());
+    lan.ip(&format!("route add 10.47.1.0/24 via {}\n", cluster.node(1).plan.address))?;
+    let receiver = Receiver::open(victim, addresses[0])?;
+    for netns in [intruder, &lan] {
+        netns.ip(&format!("address add {forged} dev lo\n"))?;
+        receiver.send_from(netns, forged)?;
+    }
+    receiver.expect_only(&peer_of(0).1, peer_of(0).2[0])?;
+
+    // Only a network that is not internal has access to the outside.
+    let outside = cluster.node(2).plan.address;
+    wait_reach(victim, outside)?;
+    ensure!(!is_answered(&members[2].1, outside)?, "an internal network reaches the outside");
+    Ok(())
+}
+
+#[test]
+fn containers_take_the_fast_path_and_outlive_the_lease_journal() -> Result {
+    let mut cluster = Cluster::builder().nodes(2).range(RANGES).start()?;
+    let mut containers = Vec::new();
+    for (node, mac) in cluster.nodes().iter().zip(["02:00:00:00:00:01", "02:00:00:00:00:02"]) {
+        create(node, APP)?;
+        install_forward_counters(node)?;
+        containers.push(Container::start(node, &json!({"name": "app", "mac": mac}))?);
+    }
+    let (client, server) = (&containers[0], &containers[1]);
+    let mut streams = Vec::new();
+    for address in server.addresses() {
+        wait_reach(&client.netns, address)?;
+        let at = SocketAddr::new(address, 0);
+        let stream = SteadyStream::start_in(&client.netns, &server.netns, at)?;
+        wait_for_bypass(&cluster, &stream, address)?;
+        streams.push(stream);
+    }
+
+    let node = cluster.node_mut(2);
+    node.kill9()?;
+    std::fs::remove_file(node.spec().run_dir().join(LEASES_FILE))?;
+    node.start()?;
+    cluster.wait_ready()?;
+    // An ADD completes only after the agent has applied its whole desired state.
+    let node = cluster.node(2);
+    let pod = node.add_pod()?;
+    for address in server.addresses() {
+        wait_reach(&client.netns, address)?;
+    }
+    let receiver = Receiver::open(&server.netns, server.attachment.addresses[0])?;
+    receiver.send_from(&pod.netns(), pod.address())?;
+    receiver.expect_only(&client.netns, client.attachment.addresses[0])?;
+    streams.into_iter().try_for_each(|stream| stream.stop().map(drop))?;
+
+    wait_for_output(node, "network rm app", 1, &["containers on this node still use"])?;
+    release(node, &server.attachment.key.container_id)?;
+    wait_for_output(node, "network rm app", 0, &["still used on n1"])?;
+    wait_until("the isolation rules to be removed", WAIT_TIMEOUT, || {
+        Ok(!node.exec(&["nft", "list", "table", "inet", "weft"])?.contains("isolation"))
+    })
+    .map(drop)
+}
