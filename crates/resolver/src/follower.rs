@@ -1,0 +1,96 @@
+//! Keeps the zone equal to the agent's name table. While the agent is down, the zone stays as it is.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use weft_http::Request;
+use weft_proto::api::TOKEN_HEADER;
+use weft_proto::api::dns::{FOLLOW_TIMEOUT, FollowNames, NameChanges};
+use weft_proto::names::TOKEN_FILE;
+
+use crate::zone::Zone;
+
+/// How long queries wait for the first table from an agent that does not respond.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the agent may take to respond, in addition to its wait for a change.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after each response, in which further changes accumulate.
+const COOLDOWN: Duration = Duration::from_millis(10);
+/// Enough for the largest table that an agent accepts.
+const MAX_RESPONSE_BYTES: usize = 128 << 20;
+
+/// Follows the table forever, and tells the agent each new `problem`.
+pub(crate) async fn run(
+    api_socket: PathBuf,
+    zone: watch::Sender<Option<Zone>>,
+    problem: watch::Receiver<Option<String>>,
+) {
+    let stop_waiting = async {
+        sleep(FIRST_RESPONSE_TIMEOUT).await;
+        release_queries(&zone);
+    };
+    tokio::join!(follow(&api_socket, &zone, problem), stop_waiting);
+}
+
+fn release_queries(zone: &watch::Sender<Option<Zone>>) {
+    zone.send_modify(|zone| {
+        zone.get_or_insert_default();
+    });
+}
+
+async fn follow(
+    api_socket: &Path,
+    zone: &watch::Sender<Option<Zone>>,
+    mut problem: watch::Receiver<Option<String>>,
+) {
+    let (mut after, mut is_failing) = (None, false);
+    loop {
+        let request = FollowNames { after, problem: problem.borrow_and_update().clone() };
+        let response = timeout(FOLLOW_TIMEOUT + RESPONSE_TIMEOUT, fetch(api_socket, &request));
+        let result = tokio::select! {
+            result = response => result.context("no response").flatten(),
+            Ok(()) = problem.changed() => continue,
+        };
+        match result {
+            Ok(changes) => {
+                if std::mem::take(&mut is_failing) {
+                    tracing::info!("the names of containers are current again");
+                }
+                after = Some(changes.cursor);
+                zone.send_modify(|zone| zone.get_or_insert_default().apply(changes));
+                sleep(COOLDOWN).await;
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    tracing::warn!(
+                        "cannot get names from the agent, so they may be stale: {error:#}"
+                    );
+                    release_queries(zone);
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+async fn fetch(api_socket: &Path, request: &FollowNames) -> Result<NameChanges> {
+    let stream = UnixStream::connect(api_socket)
+        .await
+        .with_context(|| format!("cannot connect to {}", api_socket.display()))?;
+    let token_path = api_socket.with_file_name(TOKEN_FILE);
+    let token = std::fs::read_to_string(&token_path)
+        .with_context(|| format!("cannot read {}", token_path.display()))?;
+    let response = Request::new("POST", "localhost", "/v1/names/follow")
+        .header(TOKEN_HEADER, token.trim())
+        .body(&serde_json::to_vec(request)?)
+        .max_response_bytes(MAX_RESPONSE_BYTES)
+        .send(stream)
+        .await?;
+    ensure!(response.is_success(), "status {}: {}", response.code, response.text().trim());
+    response.json()
+}

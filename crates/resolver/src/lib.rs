@@ -1,0 +1,94 @@
+//! The DNS resolver for containers. It answers the names of a container's networks, and passes all other
+//! queries on to the container's own servers.
+//!
+//! ```text
+//! agent ─► follower ─► zone ─► answer ◄─► server ◄─ redirect ◄─ container
+//!                                           └─► the container's own servers
+//! ```
+//!
+//! `supervisor` keeps a `redirect` and its servers in each container's network `namespace`. `zone` and
+//! `answer` do no I/O.
+
+mod answer;
+mod follower;
+mod namespace;
+mod redirect;
+mod server;
+mod supervisor;
+#[cfg(test)]
+mod tests;
+mod zone;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tokio::sync::{mpsc, oneshot};
+pub use weft_proto::api::dns::ResolverEndpoint as Endpoint;
+
+use crate::supervisor::{Command, Supervisor};
+
+/// The address of Docker's embedded DNS server in each container.
+pub const DOCKER_DNS_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+/// Maximum number of DNS servers of one endpoint.
+const MAX_SERVERS: usize = 8;
+const STOPPED: &str = "the resolver has stopped";
+
+/// The handle to the resolver's thread, which ends when all handles have been dropped.
+#[derive(Clone)]
+pub struct Resolver(mpsc::UnboundedSender<Command>);
+
+impl Resolver {
+    /// Starts the thread. `api_socket` is the Unix socket of the agent, which may be down. The resolver
+    /// contacts the agent only while it has endpoints.
+    ///
+    /// This raises the process's limit on open files, because each pending query needs a socket.
+    pub fn start(api_socket: PathBuf) -> io::Result<Self> {
+        let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
+        setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let supervisor = {
+            let _context = runtime.enter();
+            Supervisor::new(api_socket)?
+        };
+        let (commands, received) = mpsc::unbounded_channel();
+        let thread = std::thread::Builder::new().name("resolver".to_owned());
+        thread.spawn(move || runtime.block_on(supervisor.run(received)))?;
+        Ok(Self(commands))
+    }
+
+    /// Adds or replaces an endpoint. If its namespace is not mounted yet, returns at once, and serves the
+    /// namespace when it appears. A valid endpoint that cannot be served is retried, despite the error.
+    pub async fn attach(&self, id: &str, endpoint: Endpoint) -> Result<()> {
+        check_endpoint(&endpoint)?;
+        let (reply, result) = oneshot::channel();
+        self.0
+            .send(Command::Attach { id: id.to_owned(), endpoint, reply })
+            .ok()
+            .context(STOPPED)?;
+        result.await.context(STOPPED)?.map_err(anyhow::Error::msg)
+    }
+
+    /// Removes an endpoint, if it exists.
+    pub async fn detach(&self, id: &str) {
+        let (reply, result) = oneshot::channel();
+        if self.0.send(Command::Detach { id: id.to_owned(), reply }).is_ok() {
+            let _ = result.await;
+        }
+    }
+}
+
+/// Returns an error if [`Resolver::attach`] would reject the endpoint as invalid.
+pub fn check_endpoint(endpoint: &Endpoint) -> Result<()> {
+    ensure!(endpoint.netns.is_absolute(), "netns: expected an absolute path");
+    ensure!(!endpoint.network.is_empty(), "network: expected a name");
+    let count = endpoint.servers.len();
+    ensure!((1..=MAX_SERVERS).contains(&count), "servers: expected 1 to {MAX_SERVERS} addresses");
+    for server in &endpoint.servers {
+        let is_unicast = !server.is_unspecified() && !server.is_multicast();
+        ensure!(is_unicast, "servers: {server} is not a unicast address");
+    }
+    Ok(())
+}

@@ -1,0 +1,74 @@
+//! The resolver's copy of the agent's name table, indexed for lookups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_proto::api::dns::{NameChanges, NameRecord};
+
+#[derive(Default)]
+pub(crate) struct Zone {
+    records: BTreeMap<IpAddr, NameRecord>,
+    /// The addresses by network and name.
+    index: BTreeMap<String, BTreeMap<String, Vec<IpAddr>>>,
+}
+
+impl Zone {
+    pub(crate) fn apply(&mut self, changes: NameChanges) {
+        if changes.is_snapshot {
+            *self = Self::default();
+        }
+        changes.removed.into_iter().for_each(|address| self.remove(address));
+        for record in changes.records {
+            self.remove(record.address);
+            let names = self.index.entry(record.network.clone()).or_default();
+            for name in BTreeSet::from_iter(&record.names) {
+                names.entry(name.clone()).or_default().push(record.address);
+            }
+            self.records.insert(record.address, record);
+        }
+    }
+
+    fn remove(&mut self, address: IpAddr) {
+        let Some(record) = self.records.remove(&address) else { return };
+        let Some(names) = self.index.get_mut(&record.network) else { return };
+        for name in &record.names {
+            let Some(addresses) = names.get_mut(name) else { continue };
+            addresses.retain(|other| *other != address);
+            if addresses.is_empty() {
+                names.remove(name);
+            }
+        }
+        if names.is_empty() {
+            self.index.remove(&record.network);
+        }
+    }
+
+    /// Returns the addresses of `NAME` or `NAME.NETWORK` in each of `networks` that has it. `name` must be
+    /// in lowercase.
+    pub(crate) fn find<'a>(
+        &'a self,
+        name: &'a str,
+        networks: &'a BTreeSet<String>,
+    ) -> impl Iterator<Item = &'a [IpAddr]> {
+        networks.iter().filter_map(move |network| {
+            let names = self.index.get(network)?;
+            let qualified = || names.get(strip_domain(name, network)?);
+            names.get(name).or_else(qualified).map(Vec::as_slice)
+        })
+    }
+
+    /// Returns the record of an address in one of `networks`.
+    pub(crate) fn find_address(
+        &self,
+        address: IpAddr,
+        networks: &BTreeSet<String>,
+    ) -> Option<&NameRecord> {
+        self.records.get(&address).filter(|record| networks.contains(&record.network))
+    }
+}
+
+/// Returns the labels of `name` before `domain`, which may be in any case.
+pub(crate) fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+    let (head, tail) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
+    head.strip_suffix('.').filter(|_| tail.eq_ignore_ascii_case(domain))
+}
