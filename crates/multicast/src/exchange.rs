@@ -1,16 +1,14 @@
 //! Sends this node's announcement to every other node, and receives theirs.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use weft_host::lock;
-use weft_host::machine::spawn_in;
 use weft_mesh::net::{BoxFuture, CallError, PeerNet, Service};
-use weft_overlay::liveness::NodeStates;
+use weft_overlay::announce::{Announcers, Retries};
+use weft_overlay::liveness::{NodeStates, gone_nodes};
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::multicast::{MulticastAnnouncement, MulticastUpdate};
@@ -19,8 +17,6 @@ use weft_proto::wire::v1::{Ack, Failure};
 use crate::shared::Shared;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a running agent may reject announcements before that is reported.
 const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after each announcement, per node in the cluster. It limits a node to 500 per second.
@@ -33,25 +29,18 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         shared.mesh.me(),
         Session { id: rand::random(), start: Instant::now() },
     );
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<_, AbortHandle>::new());
+    let mut announcers = Announcers::default();
     loop {
         let (view, ledger) = (views.borrow_and_update().clone(), shared.consensus.ledger());
-        let mut outdated = std::mem::take(&mut running);
-        let agents = view.members.iter().filter(|(node, _)| **node != me && view.is_alive(**node));
-        for (&node, member) in agents {
-            let key = (node, member.record.incarnation);
-            let start = || spawn_in(&mut tasks, announce_to(shared.clone(), node, session));
-            running.insert(key, outdated.remove(&key).unwrap_or_else(start));
-        }
-        for ((node, _), task) in outdated {
-            task.abort();
+        let others = view.members.keys().filter(|node| **node != me).map(|node| (*node, ()));
+        let announce = |node, _: &()| announce_to(shared.clone(), node, session);
+        for node in announcers.reconcile(&view, others, announce) {
             lock(&shared.outputs).uninformed_peers.remove(&node);
         }
         let is_known = |node: &NodeId| ledger.member(*node).is_some() || view.is_alive(*node);
         if ledger.cluster().is_some() && !lock(&shared.peers).updates.keys().all(is_known) {
             shared.update_peers(|known| known.updates.retain(|node, _| is_known(node)));
         }
-        while tasks.try_join_next().is_some() {}
         if views.changed().await.is_err() {
             return;
         }
@@ -85,7 +74,7 @@ async fn send_until_acknowledged(
     session: Session,
     mut latest: impl FnMut() -> Option<MulticastAnnouncement>,
 ) {
-    let (start, mut delay) = (Instant::now(), MIN_RETRY_DELAY);
+    let mut retries = Retries::start();
     loop {
         let update = MulticastUpdate {
             session: session.id,
@@ -96,7 +85,7 @@ async fn send_until_acknowledged(
             async { shared.mesh.call(node, Frame::new(&update)?, CALL_TIMEOUT).await }.await;
         match result {
             Ok(_) => break,
-            Err(_) if start.elapsed() < REJECTION_GRACE_PERIOD => {}
+            Err(_) if retries.elapsed() < REJECTION_GRACE_PERIOD => {}
             Err(error) => {
                 lock(&shared.outputs).uninformed_peers.insert(node);
                 // A node that has turned multicast off rejects the message.
@@ -107,21 +96,15 @@ async fn send_until_acknowledged(
                 }
             }
         }
-        sleep(delay).await;
-        delay = MAX_RETRY_DELAY.min(2 * delay);
+        retries.wait().await;
     }
     lock(&shared.outputs).uninformed_peers.remove(&node);
 }
 
-/// Tells the engine which nodes are gone. A node whose agent is merely down still runs its pods.
+/// Tells the engine which nodes are gone.
 pub(crate) async fn follow_liveness(shared: &Shared, mut states: watch::Receiver<NodeStates>) {
     while states.changed().await.is_ok() {
-        let gone = states
-            .borrow()
-            .iter()
-            .filter(|(_, state)| state.is_gone())
-            .map(|(node, _)| *node)
-            .collect();
+        let gone = gone_nodes(&states.borrow());
         if lock(&shared.peers).failed != gone {
             shared.update_peers(|known| known.failed = gone);
         }

@@ -11,6 +11,7 @@
 //! Each part owns its state. [`Overlay`] connects them.
 
 pub mod addresses;
+pub mod announce;
 pub mod bootstrap;
 pub mod cluster_key;
 pub mod cluster_status;

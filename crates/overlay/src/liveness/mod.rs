@@ -1,4 +1,5 @@
-//! Says whether another node is alive, for status, the service proxy, the load balancer and multicast.
+//! Says whether another node is alive, for status, the service proxy, the load balancer, multicast and
+//! container names.
 //!
 //! Pods depend only on the kernel, so they keep running when their agent is down. A TCP connection
 //! attempt to the node's overlay address shows whether that kernel still serves the tunnel: it
@@ -23,6 +24,12 @@ use self::detector::Detector;
 pub use self::detector::{NodeState, NodeStates};
 pub use self::unreachable::{UnreachableCidrs, monitor_nodes, remove_verdicts};
 
+/// Returns the nodes on which neither the agent nor the kernel responds. A node whose agent is merely down
+/// still runs its pods.
+pub fn gone_nodes(states: &NodeStates) -> BTreeSet<NodeId> {
+    states.iter().filter(|(_, state)| state.is_gone()).map(|(node, _)| *node).collect()
+}
+
 #[derive(Default)]
 struct Shared {
     detector: Mutex<Detector>,
@@ -30,6 +37,7 @@ struct Shared {
     fallback_addresses: Mutex<BTreeMap<NodeId, Vec<IpAddr>>>,
     is_fast: AtomicBool,
     is_monitoring: AtomicBool,
+    is_monitoring_for_names: AtomicBool,
     mode_changed: Notify,
     /// Signals that another node has reported a silent kernel.
     reported: Notify,
@@ -59,8 +67,15 @@ impl Liveness {
         self.0.is_monitoring.store(is_monitoring, Ordering::Relaxed);
     }
 
+    /// Sets whether each node is probed by two others even without the service proxy. The verdict on a
+    /// dead machine is then ready when the mesh declares its agent dead.
+    pub fn set_monitoring_for_names(&self, is_monitoring: bool) {
+        self.0.is_monitoring_for_names.store(is_monitoring, Ordering::Relaxed);
+    }
+
     fn is_monitoring(&self) -> bool {
         self.0.is_monitoring.load(Ordering::Relaxed)
+            || self.0.is_monitoring_for_names.load(Ordering::Relaxed)
     }
 
     fn stopped_nodes(&self) -> BTreeSet<NodeId> {
