@@ -8,6 +8,7 @@ use weft_balancer::Balancer;
 use weft_config::Config;
 use weft_diagnose::ui::WebUi;
 use weft_multicast::Multicast;
+use weft_names::Names;
 use weft_pods::cni::CleanupReport;
 use weft_proto::api::{Condition, Status};
 use weft_services::ServiceProxy;
@@ -91,6 +92,16 @@ fn remove_multicast(config: &Config, report: &mut CleanupReport) -> Result<()> {
         report.removed.push("nftables tables for multicast".to_owned());
     }
     Ok(())
+}
+
+impl Feature for Names {
+    fn conditions(&self) -> Vec<Condition> {
+        self.condition().into_iter().collect()
+    }
+
+    fn stop(&self) {
+        self.flush();
+    }
 }
 
 impl Feature for Balancer {

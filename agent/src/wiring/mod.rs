@@ -162,6 +162,7 @@ pub(crate) async fn wire(
         migration: Arc::new(Coordinator(reporter)),
         diagnostics,
         services: optional.services.map(|proxy| proxy as Arc<dyn ServiceBackend>),
+        names: Some(optional.names),
         observer: Some(web_ui),
     };
     let kube = wiring.kube();

@@ -7,6 +7,7 @@ use weft_balancer::{Balancer, BalancerInputs};
 use weft_kube::services::ServiceCatalog;
 use weft_mesh::net::PeerNet;
 use weft_multicast::{Multicast, MulticastInputs};
+use weft_names::{Names, NamesInputs};
 use weft_overlay::{Overlay, liveness};
 use weft_policy::engine::EngineHandle;
 use weft_proto::api::Reason;
@@ -21,6 +22,7 @@ pub(super) struct OptionalFeatures {
     pub services: Option<Arc<ServiceProxy>>,
     pub balancer: Option<Arc<Balancer>>,
     pub multicast: Option<Multicast>,
+    pub names: Arc<Names>,
 }
 
 impl OptionalFeatures {
@@ -29,6 +31,7 @@ impl OptionalFeatures {
             self.services.clone().map(|proxy| proxy as Arc<dyn Feature>),
             self.balancer.clone().map(|balancer| balancer as Arc<dyn Feature>),
             self.multicast.clone().map(|multicast| Arc::new(multicast) as Arc<dyn Feature>),
+            Some(self.names.clone() as Arc<dyn Feature>),
         ];
         all.into_iter().flatten().collect()
     }
@@ -45,6 +48,18 @@ impl Wiring {
             liveness: self.liveness.clone(),
         };
         Multicast::start(inputs, &mut self.tasks)
+    }
+
+    /// The names need no setting: they are idle until the ledger has a named network.
+    fn start_names(&mut self) -> Arc<Names> {
+        let inputs = NamesInputs {
+            run_dir: self.config.run_dir.clone(),
+            mesh: self.mesh.clone(),
+            consensus: self.consensus.clone(),
+            ipam: self.ipam.clone(),
+            liveness: self.liveness.clone(),
+        };
+        Names::start(inputs, &mut self.tasks)
     }
 
     /// Starts the service proxy and the load balancer, and the watches that they share.
@@ -113,6 +128,6 @@ impl Wiring {
             });
         }
         self.tasks.add(protected.run(self.mesh.watch()));
-        Ok(OptionalFeatures { services, balancer, multicast })
+        Ok(OptionalFeatures { services, balancer, multicast, names: self.start_names() })
     }
 }

@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use weft_cluster::leases::BackendError;
 use weft_policy::NO_POLICY;
 use weft_policy::explain::{ExplainQuery, Explanation};
+use weft_proto::api::dns::{FollowNames, NameChanges, NameRecord};
 use weft_proto::api::flows::Flows;
 use weft_proto::api::services::ServiceList;
 use weft_proto::api::{
@@ -47,12 +48,14 @@ pub struct Backends {
     pub networks: Option<Arc<dyn NetworkBackend>>,
     /// The service proxy, or `None` if it is not running.
     pub services: Option<Arc<dyn ServiceBackend>>,
+    /// The names of containers, or `None` while the agent is starting.
+    pub names: Option<Arc<dyn NameBackend>>,
     /// The data source of the web UI, or `None` while the agent is starting.
     pub observer: Option<Arc<dyn Observer>>,
 }
 
 impl Backends {
-    /// Serves all routes, except those of the web UI and the service proxy, from one value.
+    /// Serves all routes, except those of the web UI, the service proxy and the names, from one value.
     pub fn from_single<T>(backend: &Arc<T>) -> Self
     where
         T: StatusBackend
@@ -71,6 +74,7 @@ impl Backends {
             diagnostics: backend.clone(),
             networks: None,
             services: None,
+            names: None,
             observer: None,
         }
     }
@@ -261,6 +265,15 @@ pub trait DiagnosticsBackend: Send + Sync + 'static {
 pub trait ServiceBackend: Send + Sync + 'static {
     /// Lists the Services that have the address `filter`, or whose name starts with it.
     fn list(&self, filter: String) -> BoxFuture<'_, Result<ServiceList, BackendError>>;
+}
+
+/// The DNS names of the containers in the networks that this node uses.
+pub trait NameBackend: Send + Sync + 'static {
+    /// Returns all records, sorted by address.
+    fn list(&self) -> Vec<NameRecord>;
+
+    /// Returns the changes that the resolver lacks. If there are none, waits for one for a while.
+    fn follow(&self, request: FollowNames) -> BoxFuture<'_, NameChanges>;
 }
 
 /// The data that the web UI and `agent flows` request from an agent.

@@ -8,6 +8,7 @@ mod diagnose;
 mod guard;
 mod limits;
 pub mod messages;
+mod names;
 mod networks;
 pub mod page;
 mod pending_claims;

@@ -11,7 +11,7 @@ use axum::routing::{delete, get, post, put};
 use crate::guard::guard;
 use crate::response::{method_not_allowed, not_found};
 use crate::state::Api;
-use crate::{diagnose, networks, policy, probes, services, ui, v1, weave};
+use crate::{diagnose, names, networks, policy, probes, services, ui, v1, weave};
 
 /// Returns the router for the read-only status listener.
 pub(crate) fn read_only(api: Arc<Api>) -> Router {
@@ -60,6 +60,8 @@ pub(crate) fn all(api: Arc<Api>) -> Router {
         .route("/v1/policy/check", post(policy::check))
         .route("/v1/peers/{name}", delete(v1::remove_peer))
         .route("/v1/peers/{name}/check", post(v1::check_peer_removal))
+        .route("/v1/names", get(names::list))
+        .route("/v1/names/follow", post(names::follow))
         .route("/v1/services", get(services::list))
         .route("/v1/ranges", post(v1::grow))
         .route("/v1/ranges/check", post(v1::check_range))

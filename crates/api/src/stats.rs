@@ -76,6 +76,7 @@ pub(crate) fn route_label(path: &str) -> &'static str {
         "/v1/flows",
         "/v1/map",
         "/v1/services",
+        "/v1/names",
         "/v1/explain",
         "/ui",
         "/ip",

@@ -1,4 +1,4 @@
-//! `agent network`: lists, creates and removes named networks.
+//! `agent network`: lists, creates and removes named networks, and lists their containers' names.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -7,6 +7,7 @@ use anyhow::Context;
 use serde_json::json;
 use weft_commands::NetworkCmd;
 use weft_host::text::{join_first, sanitize};
+use weft_proto::api::dns::NameRecord;
 use weft_proto::api::{JoinNetwork, NetworkInfo};
 use weft_proto::ledger::{Isolation, format_ranges};
 use weft_status::format_columns;
@@ -25,6 +26,9 @@ pub(crate) fn run(client: &Client, command: NetworkCmd) -> anyhow::Result<ExitCo
             let networks = fetch_networks(client)?;
             print_result(format_table(&networks), &json!(networks), output.output)
         }
+        NetworkCmd::Names { network, output } => {
+            list_names(client, network.as_deref(), output.output)
+        }
         NetworkCmd::Create { name, subnet, internal, output } => {
             create(client, &name, &subnet, internal, output.output)
         }
@@ -34,6 +38,29 @@ pub(crate) fn run(client: &Client, command: NetworkCmd) -> anyhow::Result<ExitCo
 
 fn fetch_networks(client: &Client) -> anyhow::Result<Vec<NetworkInfo>> {
     Ok(client.get_json_with_token("/v1/networks")?)
+}
+
+fn list_names(client: &Client, network: Option<&str>, output: Output) -> anyhow::Result<ExitCode> {
+    let mut records: Vec<NameRecord> = client.get_json_with_token("/v1/names")?;
+    if let Some(name) = network {
+        client.get_json_with_token::<NetworkInfo>(&format!("/v1/networks/{}", url_encode(name)))?;
+        records.retain(|record| record.network == name);
+    }
+    let mut rows = vec![["NETWORK", "ADDRESS", "NODE", "NAMES"].map(str::to_owned)];
+    for NameRecord { address, network, node, names } in &records {
+        rows.push([
+            sanitize(network),
+            address.to_string(),
+            sanitize(node),
+            sanitize(&names.join(", ")),
+        ]);
+    }
+    let text = if records.is_empty() {
+        "no names; a node knows only those in the networks that it uses".to_owned()
+    } else {
+        format_columns(&rows).trim_end().to_owned()
+    };
+    print_result(text, &json!(records), output)
 }
 
 fn create(

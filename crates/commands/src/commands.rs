@@ -277,6 +277,13 @@ pub enum NetworkCmd {
         #[command(flatten)]
         output: OutputArg,
     },
+    /// List the DNS names of the containers in the networks that this node uses
+    Names {
+        /// Show only this network
+        network: Option<String>,
+        #[command(flatten)]
+        output: OutputArg,
+    },
     /// Create a network, or use an existing one on this node
     ///
     /// Docker and podman do this themselves. Run it on each node for other container runtimes.
@@ -373,7 +380,9 @@ impl Cmd {
             | Self::Policy { .. }
             | Self::Version { .. } => true,
             Self::Rmpeer { dry_run, .. } | Self::Grow { dry_run, .. } => *dry_run,
-            Self::Network { action } => matches!(action, NetworkCmd::Ls { .. }),
+            Self::Network { action } => {
+                matches!(action, NetworkCmd::Ls { .. } | NetworkCmd::Names { .. })
+            }
             Self::Takeover { check, dry_run, .. } => *check || *dry_run,
             _ => false,
         }
