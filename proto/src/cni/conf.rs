@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use super::error::{CniError, code};
 use super::json::{boolean, decode_error, get, list, number, object, parse_field, string};
+use super::named_network::{NETWORK_KEY, NetworkConf};
 use super::version::SpecVersion;
 use crate::api::PortMapping;
 use crate::attachment::AttachmentKey;
@@ -19,6 +20,8 @@ pub struct Conf {
     pub version: SpecVersion,
     /// `name`.
     pub name: String,
+    /// `weftNetwork`, and the addresses that are requested in it.
+    pub network: NetworkConf,
     /// `mtu`: the requested MTU, used if it is smaller than the network's.
     pub mtu: Option<u32>,
     /// `ipam.routes`, which replace the default route.
@@ -78,16 +81,19 @@ fn invalid(msg: impl Into<String>) -> CniError {
 impl Conf {
     /// Parses and validates a configuration.
     pub fn parse(text: &[u8]) -> Result<Self, CniError> {
-        Self::read(text, |_| true)
+        Self::read(text, |_, _| true)
     }
 
     /// Parses only the keys that DEL needs. A pod whose ADD was rejected because of another key
     /// must still be deletable.
     pub fn parse_for_del(text: &[u8]) -> Result<Self, CniError> {
-        Self::read(text, |key| DEL_KEYS.iter().any(|needed| needed.eq_ignore_ascii_case(key)))
+        Self::read(text, |key, value| {
+            DEL_KEYS.iter().any(|needed| needed.eq_ignore_ascii_case(key))
+                || (NETWORK_KEY.eq_ignore_ascii_case(key) && value.is_string())
+        })
     }
 
-    fn read(text: &[u8], keep_key: impl Fn(&str) -> bool) -> Result<Self, CniError> {
+    fn read(text: &[u8], keep_key: impl Fn(&str, &Value) -> bool) -> Result<Self, CniError> {
         let value: Value = serde_json::from_slice(text).map_err(|error| {
             CniError::new(
                 code::DECODE,
@@ -97,7 +103,7 @@ impl Conf {
         let Value::Object(mut root) = value else {
             return Err(decode_error("the configuration on standard input", "an object"));
         };
-        root.retain(|key, _| keep_key(key));
+        root.retain(|key, value| keep_key(key, value));
         let version = SpecVersion::parse(&string(&root, "cniVersion", "")?)?;
         let name = string(&root, "name", "")?;
         check_name(&name)?;
@@ -119,6 +125,7 @@ impl Conf {
         Ok(Self {
             version,
             name,
+            network: NetworkConf::parse(&root)?,
             // Go writes 0 for "not set".
             mtu: match number(&root, "mtu", "")? {
                 None | Some(0) => None,
@@ -446,7 +453,7 @@ mod tests {
         fn arbitrary_values_never_panic(key in 0_usize..21, value in 0_usize..12) {
             let keys = ["cniVersion", "name", "mtu", "ipam", "dns", "runtimeConfig", "bandwidth",
                 "agentAddr", "runDir", "logFile", "disableGC", "fastPath", "prevResult",
-                "cni.dev/valid-attachments", "cni.dev/attachments"];
+                "cni.dev/valid-attachments", "cni.dev/attachments", "weftNetwork"];
             let values = [json!(null), json!(1), json!(-1), json!(1e300), json!("x"), json!([]), json!([1]),
                 json!({}), json!([{}]), json!({"routes": [{"dst": "x"}]}),
                 json!({"portMappings": {}, "bandwidth": []}),

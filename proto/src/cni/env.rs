@@ -4,10 +4,6 @@ use std::collections::BTreeMap;
 
 use super::error::{CniError, code};
 use crate::attachment::{Alias, AttachmentKey};
-use crate::names::{format_mac, pod_mac};
-
-/// Prefix of the MACs that [`pod_mac`] derives from IPv4 addresses.
-const POD_MAC_PREFIX: &str = "0a:58:";
 
 /// The operation that the runtime requests in `CNI_COMMAND`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -112,41 +108,12 @@ impl Env {
             Err(_) if command == Command::Del => BTreeMap::new(),
             Err(error) => return Err(error),
         };
-        // A caller that requests an address relies on getting it, and would notice a different one
-        // only later. A `tuning` plugin chained after weft would also set a MAC that the node does
-        // not send to.
-        if command == Command::Add
-            && let Some(address) = requested_address(&args)
-        {
-            return Err(env_error(format!(
-                "CNI_ARGS asks for the address {address}, but weft chooses addresses itself"
-            ))
-            .details(
-                "do not request an address: remove the runtime's `--ip` or `--mac-address`, and \
-                 `ips` or `mac` from the pod's annotation",
-            ));
-        }
         Ok(Self { command, key, netns, args })
     }
 }
 
 fn env_error(msg: String) -> CniError {
     CniError::new(code::BAD_ENVIRONMENT, msg)
-}
-
-/// Returns the IP address or MAC that the user requested explicitly. `podman network reload`
-/// reattaches a running container and passes the address that weft assigned, with the MAC derived
-/// from it; for a dual-stack container, it passes only the MAC. That does not count as a request,
-/// because the container is better off with a different address than without a network.
-fn requested_address(args: &BTreeMap<String, String>) -> Option<&String> {
-    let arg = |name: &str| args.get(name).filter(|value| !value.is_empty());
-    let mac = arg("MAC");
-    let Some(address) = arg("IP") else {
-        return mac.filter(|mac| !mac.starts_with(POD_MAC_PREFIX));
-    };
-    let derived = address.parse().map(|address| format_mac(pod_mac(address)));
-    let is_assigned = derived.is_ok_and(|derived| mac == Some(&derived));
-    (!is_assigned).then_some(address)
 }
 
 fn container_id_problem(id: &str) -> Option<String> {
@@ -179,8 +146,8 @@ fn ifname_problem(name: &str) -> Option<String> {
     })
 }
 
-/// Parses `CNI_ARGS` (`K=V;K=V`). The Kubernetes keys are always accepted. Any other key is an
-/// error unless `IgnoreUnknown` is true, in which case it is passed on to the agent.
+/// Parses `CNI_ARGS` (`K=V;K=V`). The Kubernetes keys, `IP` and `MAC` are always accepted. Any other
+/// key is an error unless `IgnoreUnknown` is true, in which case it is passed on to the agent.
 pub fn parse_args(text: &str) -> Result<BTreeMap<String, String>, CniError> {
     let mut args = BTreeMap::new();
     for pair in text.split(';').filter(|p| !p.is_empty()) {
@@ -197,7 +164,8 @@ pub fn parse_args(text: &str) -> Result<BTreeMap<String, String>, CniError> {
             _ => return Err(env_error(format!("CNI_ARGS: IgnoreUnknown={value:?} is not 1 or 0"))),
         },
     };
-    if !ignore && let Some(name) = args.keys().find(|name| !name.starts_with("K8S_POD_")) {
+    let is_known = |name: &str| name.starts_with("K8S_POD_") || matches!(name, "IP" | "MAC");
+    if !ignore && let Some(name) = args.keys().find(|name| !is_known(name)) {
         return Err(env_error(format!("CNI_ARGS: {name:?} is not known to weft"))
             .details("add IgnoreUnknown=1 if it is meant for another plugin"));
     }
@@ -240,40 +208,6 @@ mod tests {
         assert!(
             read(&[("CNI_COMMAND", "DEL"), ("CNI_CONTAINERID", "a"), ("CNI_IFNAME", "b")]).is_ok()
         );
-    }
-
-    /// Multus and nerdctl request addresses this way.
-    #[test]
-    fn requested_address_is_rejected() {
-        let call = |verb: &str, args: &str| {
-            let key = [("CNI_CONTAINERID", "a"), ("CNI_IFNAME", "net1"), ("CNI_NETNS", "/x")];
-            read(&[&key[..], &[("CNI_COMMAND", verb), ("CNI_ARGS", args)]].concat())
-        };
-        let error = call("ADD", "IgnoreUnknown=true;IP=10.32.0.9").unwrap_err();
-        assert!(error.code == 4 && error.msg.contains("10.32.0.9"), "{error}");
-        assert!(call("DEL", "IgnoreUnknown=true;IP=10.32.0.9").is_ok());
-        assert!(call("ADD", "IgnoreUnknown=true;IP=").is_ok());
-        // `podman network reload` passes the container's previous address.
-        let args_prefix = "IgnoreUnknown=1;K8S_POD_NAME=web;MAC=0a:58:0a:20:00:09;IP=10.32.0.";
-        assert!(call("ADD", &format!("{args_prefix}9")).is_ok());
-        assert!(call("ADD", &format!("{args_prefix}8")).is_err());
-    }
-
-    /// With `tuning` in the plugin list, the container would get that MAC and have no connectivity.
-    #[test]
-    fn requested_mac_is_rejected() {
-        let call = |verb: &str, mac: &str| {
-            let args = format!("IgnoreUnknown=1;MAC={mac}");
-            let key = [("CNI_CONTAINERID", "a"), ("CNI_IFNAME", "net1"), ("CNI_NETNS", "/x")];
-            read(&[&key[..], &[("CNI_COMMAND", verb), ("CNI_ARGS", args.as_str())]].concat())
-        };
-        let error = call("ADD", "02:42:ac:11:00:02").unwrap_err();
-        assert!(error.code == 4 && error.msg.contains("02:42:ac:11:00:02"), "{error}");
-        assert!(call("DEL", "02:42:ac:11:00:02").is_ok());
-        assert!(call("ADD", "").is_ok());
-        // `podman network reload` of a dual-stack container.
-        let own = format_mac(pod_mac("10.32.0.9".parse().unwrap()));
-        assert!(call("ADD", &own).is_ok());
     }
 
     #[test]

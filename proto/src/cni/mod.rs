@@ -9,6 +9,7 @@ mod conflist;
 mod env;
 mod error;
 mod json;
+mod named_network;
 mod result;
 mod version;
 
@@ -16,5 +17,6 @@ pub use conf::{Bandwidth, Conf, RouteConf, port_mappings};
 pub use conflist::{ConflistOptions, OLDEST_VERSION, conflist};
 pub use env::{Command, Env, parse_args};
 pub use error::{CniError, code};
+pub use named_network::{NetworkConf, network_request};
 pub use result::{CniResult, Interface, IpConfig, Route};
 pub use version::{SUPPORTED, SpecVersion};

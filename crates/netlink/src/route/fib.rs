@@ -117,6 +117,11 @@ impl RouteSpec {
         self.request(RTM_NEWROUTE, RT_SCOPE_LINK, RTN_UNICAST, 0).attr(RTA_OIF, link).upsert()
     }
 
+    /// Creates or replaces a route that delivers packets locally, for as long as `link` exists.
+    pub fn set_local(self, link: u32) -> Request {
+        self.request(RTM_NEWROUTE, RT_SCOPE_HOST, RTN_LOCAL, 0).attr(RTA_OIF, link).upsert()
+    }
+
     /// Creates or replaces a route through `gateway`, which counts as being on `link` regardless of
     /// the routes to it (`onlink`).
     pub fn set_via(self, link: u32, gateway: IpAddr) -> Request {
