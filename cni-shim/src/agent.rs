@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use weft_proto::api::{
-    ApiError, AttachRequest, Attachment, GcReply, GcRequest, LeaseInfo, Readiness, TOKEN_HEADER,
+    ApiError, AttachRequest, Attachment, GcReply, GcRequest, JoinNetwork, LeaseInfo, NetworkInfo,
+    Readiness, TOKEN_HEADER,
 };
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::cni::{CniError, Conf, code};
@@ -85,7 +86,8 @@ impl AgentError {
         }
     }
 
-    fn is_not_found(&self) -> bool {
+    /// Returns true if the agent does not know the object, or the route.
+    pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Rejected { status: 404, .. })
     }
 }
@@ -99,7 +101,8 @@ impl From<AgentError> for CniError {
                     .details("correct agentAddr in the configuration")
             }
             AgentError::Unreachable { .. } => Self::new(code::TRY_AGAIN, msg).details(
-                "is its pod running? kubectl -n kube-system get pods -l name=weft -o wide",
+                "is it running? Check with `kubectl -n kube-system get pods -l name=weft -o wide`, \
+                 or without Kubernetes, with `systemctl status weft`",
             ),
             AgentError::Token { why, .. } => {
                 let code = if why.is_empty() { code::REJECTED } else { code::IO };
@@ -140,29 +143,35 @@ impl Agent {
         }
     }
 
-    /// Requests addresses for an attachment (a pod's interface). Retries while the agent restarts,
-    /// even if it exits during the request, which is idempotent. The agent may also wait for a free
-    /// address. All of this is bounded by `ADD_TIMEOUT`.
+    /// Requests addresses for an attachment (a pod's interface). The agent may wait for a free
+    /// address.
     pub(crate) fn attach(&self, mut request: AttachRequest) -> Result<Attachment, AgentError> {
-        let start = Instant::now();
-        let mut backoff = Duration::from_millis(20);
-        let mut down_since = None;
-        loop {
-            let left = names::ADD_TIMEOUT.saturating_sub(start.elapsed());
-            let wait = left.saturating_sub(RESPONSE_MARGIN * 2);
+        self.decode(&retry_while_restarting(|wait| {
             request.wait_ms = Some(u64::try_from(wait.as_millis()).unwrap_or(0));
-            let result = self.request("POST", "/v1/attachments", &request, wait + RESPONSE_MARGIN);
-            if !result.as_ref().is_err_and(AgentError::is_restarting) {
-                return self.decode(&result?);
-            }
-            let timeout = RESTART_TIMEOUT
-                .saturating_sub(down_since.get_or_insert_with(Instant::now).elapsed());
-            if backoff >= timeout.min(wait) {
-                return self.decode(&result?);
-            }
-            sleep(backoff);
-            backoff = (backoff * 2).min(Duration::from_millis(500));
+            self.request("POST", "/v1/attachments", &request, wait + RESPONSE_MARGIN)
+        })?)
+    }
+
+    /// Returns a named network, or `None` if it does not exist or the agent is too old to know it.
+    pub(crate) fn network(&self, name: &str) -> Result<Option<NetworkInfo>, AgentError> {
+        let path = format!("/v1/networks/{}", encode_segment(name));
+        match retry_while_restarting(|_| self.request("GET", &path, &(), CHECK_TIMEOUT)) {
+            Err(error) if error.is_not_found() => Ok(None),
+            result => self.decode(&result?).map(Some),
         }
+    }
+
+    /// Registers `user` as a user of a named network on this node, and creates the network if it
+    /// does not exist.
+    pub(crate) fn join_network(
+        &self,
+        name: &str,
+        user: &str,
+        definition: &JoinNetwork,
+    ) -> Result<NetworkInfo, AgentError> {
+        let path = format!("/v1/networks/{}/users/{user}", encode_segment(name));
+        let join = |wait| self.request("PUT", &path, definition, wait + RESPONSE_MARGIN);
+        self.decode(&retry_while_restarting(join)?)
     }
 
     /// Asks the agent to release the addresses of an attachment (a pod's interface). An unknown
@@ -209,7 +218,7 @@ impl Agent {
         body: &impl serde::Serialize,
         timeout: Duration,
     ) -> Result<Response, AgentError> {
-        let body = if method == "POST" {
+        let body = if matches!(method, "POST" | "PUT") {
             serde_json::to_vec(body).unwrap_or_default()
         } else {
             Vec::new()
@@ -217,7 +226,8 @@ impl Agent {
         let token = self.token();
         // Without a token file the agent probably never ran. Send the request anyway, because a
         // connection error shows that more clearly.
-        let credential = token.as_deref().ok().filter(|_| method != "GET");
+        let is_public = method == "GET" && path.starts_with("/v1/attachments/");
+        let credential = token.as_deref().ok().filter(|_| !is_public);
         let response = self.send(method, path, &body, credential, timeout)?;
         match response.status {
             200..=299 => Ok(response),
@@ -249,7 +259,7 @@ impl Agent {
         headers.extend(token.map(|token| (TOKEN_HEADER, token.to_owned())));
         let request = Request { method, path, headers: &headers, body };
         let socket = self.run_dir.join(names::SOCKET_FILE);
-        let target = Target { socket: &socket, address: &self.address };
+        let target = Target { socket: &socket, address: Some(&self.address) };
         exchange(target, &request, CONNECT_TIMEOUT, timeout).map_err(|error| {
             let address =
                 if socket.exists() { socket.display().to_string() } else { self.address.clone() };
@@ -293,6 +303,38 @@ impl Agent {
         });
         AgentError::Rejected { status: response.status, error }
     }
+}
+
+/// Sends an idempotent request, and repeats it while the agent restarts, even if the agent exits
+/// during the request. `send` gets the time for which the agent may wait. All of this is bounded by
+/// `ADD_TIMEOUT`.
+fn retry_while_restarting(
+    mut send: impl FnMut(Duration) -> Result<Response, AgentError>,
+) -> Result<Response, AgentError> {
+    let start = Instant::now();
+    let mut backoff = Duration::from_millis(20);
+    let mut down_since = None;
+    loop {
+        let left = names::ADD_TIMEOUT.saturating_sub(start.elapsed());
+        let wait = left.saturating_sub(RESPONSE_MARGIN * 2);
+        let result = send(wait);
+        if !result.as_ref().is_err_and(AgentError::is_restarting) {
+            return result;
+        }
+        let timeout =
+            RESTART_TIMEOUT.saturating_sub(down_since.get_or_insert_with(Instant::now).elapsed());
+        if backoff >= timeout.min(wait) {
+            return result;
+        }
+        sleep(backoff);
+        backoff = (backoff * 2).min(Duration::from_millis(500));
+    }
+}
+
+/// Returns the error for an agent that does not support named networks.
+pub(crate) fn too_old_error(network: &str) -> CniError {
+    let msg = format!("the weft agent on this node is too old for the named network {network:?}");
+    CniError::new(code::REJECTED, msg).details("upgrade the agent")
 }
 
 /// Returns the configured run directory, or the default.

@@ -1,8 +1,8 @@
-//! A minimal HTTP/1.1 client for a single request to the local agent. All waits and lengths are
-//! bounded.
+//! A minimal HTTP/1.1 client for a single request to the local agent or driver. All waits and
+//! lengths are bounded.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -21,7 +21,7 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 /// An HTTP request.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
-    /// `GET`, `POST`, `DELETE`.
+    /// `GET`, `POST`, `PUT` or `DELETE`.
     pub method: &'a str,
     /// Path, percent-encoded already.
     pub path: &'a str,
@@ -66,13 +66,13 @@ pub enum HttpError {
     Malformed(&'static str),
 }
 
-/// Where the agent listens.
+/// Where a server listens.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Target<'a> {
     /// Path of its Unix socket.
     pub socket: &'a Path,
-    /// `address:port`, used if the agent could not create its Unix socket.
-    pub address: &'a str,
+    /// `address:port`, used if the server could not create its Unix socket.
+    pub address: Option<&'a str>,
 }
 
 enum Stream {
@@ -81,7 +81,11 @@ enum Stream {
 }
 
 impl Stream {
-    fn open(socket: &Path, address: SocketAddr, timeout: Duration) -> Result<Self, HttpError> {
+    fn open(
+        socket: &Path,
+        address: Option<SocketAddr>,
+        timeout: Duration,
+    ) -> Result<Self, HttpError> {
         let io = |error| HttpError::from_io(error, timeout);
         match connect_unix(socket) {
             Ok(stream) => {
@@ -94,6 +98,7 @@ impl Stream {
             Err(Errno::EAGAIN) => return Err(HttpError::Refused),
             Err(error) => return Err(io(error.into())),
         }
+        let address = address.ok_or(HttpError::Refused)?;
         let stream = TcpStream::connect_timeout(&address, timeout).map_err(io)?;
         if let Some(user) = ports::untrusted_peer_uid(&stream, geteuid().as_raw()).map_err(io)? {
             return Err(HttpError::ForeignOwner(user));
@@ -157,9 +162,9 @@ pub(crate) fn exchange(
 ) -> Result<Response, HttpError> {
     let deadline = Instant::now() + timeout;
     let io = |error| HttpError::from_io(error, timeout);
-    let address = resolve(target.address)?;
+    let address = target.address.map(resolve).transpose()?;
     let mut stream = Stream::open(target.socket, address, connect_timeout.min(timeout))?;
-    let bytes = encode(address, request);
+    let bytes = encode(address.unwrap_or((Ipv4Addr::LOCALHOST, 80).into()), request);
     stream.write(&bytes, remaining(deadline, timeout)?).map_err(io)?;
     let mut buffer = Vec::with_capacity(4096);
     let mut chunk = [0_u8; 4096];
@@ -383,7 +388,7 @@ mod tests {
                     stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
                     String::from_utf8_lossy(&chunk[..read]).into_owned()
                 });
-                let target = Target { socket: Path::new("/nobody/there"), address: &given };
+                let target = Target { socket: Path::new("/nobody/there"), address: Some(&given) };
                 let request = Request { method: "GET", path: "/", headers: &[], body: &[] };
                 let timeout = Duration::from_secs(10);
                 exchange(target, &request, timeout, timeout).unwrap();

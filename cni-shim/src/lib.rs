@@ -48,10 +48,10 @@ fn handle_call(arguments: &[&OsStr]) -> u8 {
     let get = |name: &str| std::env::var(name).ok();
     // A user who runs the plugin manually provides no standard input.
     let argument = arguments.get(1).copied().and_then(OsStr::to_str);
-    if get("CNI_COMMAND").is_none()
-        && argument.is_some_and(|argument| argument.trim_start_matches('-') == "version")
-    {
-        return print(&format!("weft CNI plugin {}\n", env!("CARGO_PKG_VERSION")), SUCCESS);
+    if let Some(argument) = argument.filter(|_| get("CNI_COMMAND").is_none()) {
+        if argument.trim_start_matches('-') == "version" {
+            return print(&format!("weft CNI plugin {}\n", env!("CARGO_PKG_VERSION")), SUCCESS);
+        }
     }
     let env = Env::read(get);
     let as_loopback = is_called_as(arguments, loopback::NAME);
@@ -61,15 +61,9 @@ fn handle_call(arguments: &[&OsStr]) -> u8 {
         _ => None,
     };
     let mut input = Vec::new();
-    let read = io::stdin().lock().take(MAX_STDIN_BYTES + 1).read_to_end(&mut input);
-    let result = match read {
-        Err(error) => Err(CniError::new(code::IO, format!("cannot read standard input: {error}"))),
-        Ok(length) if length as u64 > MAX_STDIN_BYTES => Err(CniError::new(
-            code::DECODE,
-            format!("standard input is longer than {MAX_STDIN_BYTES} bytes"),
-        )),
-        Ok(_) => env.and_then(|env| dispatch(&env, as_loopback, early, &input, &get, start)),
-    };
+    let result = read_input(&mut input)
+        .and(env)
+        .and_then(|env| dispatch(&env, as_loopback, early, &input, &get, start));
     match result {
         Ok(text) => print(&text, SUCCESS),
         Err(error) => {
@@ -80,6 +74,22 @@ fn handle_call(arguments: &[&OsStr]) -> u8 {
             print(&format!("{}\n", error.to_json(&version)), FAILURE)
         }
     }
+}
+
+fn read_input(input: &mut Vec<u8>) -> Result<(), CniError> {
+    match io::stdin().lock().take(MAX_STDIN_BYTES + 1).read_to_end(input) {
+        Err(error) => Err(CniError::new(code::IO, format!("cannot read standard input: {error}"))),
+        Ok(length) if length as u64 > MAX_STDIN_BYTES => Err(CniError::new(
+            code::DECODE,
+            format!("standard input is longer than {MAX_STDIN_BYTES} bytes"),
+        )),
+        Ok(_) => Ok(()),
+    }
+}
+
+/// Reports a problem that does not make the call fail.
+fn warn(text: &str) {
+    let _ = writeln!(io::stderr(), "weft: {text}");
 }
 
 fn print(text: &str, code: u8) -> u8 {
@@ -138,6 +148,6 @@ fn log(path: &str, line: &str) {
     if let Err(error) =
         file.and_then(|mut f| f.write_all(format!("{seconds:.3} {line}").as_bytes()))
     {
-        let _ = writeln!(io::stderr(), "weft: cannot write {path}: {error}");
+        warn(&format!("cannot write {path}: {error}"));
     }
 }

@@ -630,3 +630,14 @@ fn bad_calls_change_nothing() {
     assert!(node.state().requests.is_empty());
     assert!(!node.kernel().contains("weft"));
 }
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn an_agent_that_ignores_the_named_network_is_detected() {
+    let mut node = Node::new();
+    let pod = node.pod();
+    let error = node.add("a", &pod).conf("weftNetwork", json!("app")).fails(100);
+    assert!(error["msg"].as_str().unwrap().contains("too old"), "{error}");
+    assert!(node.state().leases.is_empty());
+    assert!(!node.kernel().contains("weft"));
+}

@@ -11,7 +11,7 @@ use weft_proto::Family;
 use weft_proto::names::POD_GROUP;
 
 /// Metric of a fallback route, which loses to any other route to the same destination.
-const FALLBACK_METRIC: u32 = 1_000_000;
+pub(super) const FALLBACK_METRIC: u32 = 1_000_000;
 /// Lifetime of the temporary local route for a container's IPv6 address, in seconds. By then the
 /// kernel has added its own.
 const LOCAL_ROUTE_TTL_SECS: u32 = 2;
@@ -69,20 +69,28 @@ pub(crate) struct PodRoute {
     pub gateway: IpAddr,
     /// Table, if not the main one.
     pub table: Option<u32>,
+    /// Metric, if not the kernel's default.
+    pub metric: Option<u32>,
 }
 
 impl PodRoute {
+    /// Describes a route in the main table, with the default metric.
+    pub(crate) fn new(dst: IpNet, gateway: IpAddr) -> Self {
+        Self { dst, gateway, table: None, metric: None }
+    }
+
     /// Builds the request that adds this route. It is `onlink`, since another interface may have a
     /// route to the same gateway.
     pub(crate) fn request(&self, link: u32) -> Request {
         let table = self.table.unwrap_or(RT_TABLE_MAIN);
-        RouteSpec { table, ..RouteSpec::new(self.dst) }.set_via(link, self.gateway)
+        let route = RouteSpec { table, ..RouteSpec::new(self.dst) }.set_via(link, self.gateway);
+        route.attr(RTA_PRIORITY, self.metric)
     }
 
     /// Builds the request that adds this route with a high metric, so that any other route to the
     /// destination takes precedence.
     pub(crate) fn fallback_request(&self, link: u32) -> Request {
-        self.request(link).attr(RTA_PRIORITY, FALLBACK_METRIC).create()
+        Self { metric: Some(FALLBACK_METRIC), ..*self }.request(link).create()
     }
 }
 

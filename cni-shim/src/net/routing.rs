@@ -7,9 +7,10 @@ use weft_netlink::route::{Neighbor, Route};
 use weft_netlink::uapi::RT_TABLE_MAIN;
 use weft_proto::Family;
 use weft_proto::cni::RouteConf;
-use weft_proto::names::{POD_GATEWAY4, POD_GATEWAY6};
+use weft_proto::ledger::Isolation;
+use weft_proto::names::{POD_GATEWAY4, POD_GATEWAY6, RT_PROTOCOL};
 
-use super::message::PodRoute;
+use super::message::{FALLBACK_METRIC, PodRoute};
 
 /// Base ID of the route tables for secondary interfaces. The interface's index is added to it.
 const TABLE_BASE: u32 = 117 << 16;
@@ -17,6 +18,26 @@ const TABLE_BASE: u32 = 117 << 16;
 /// Returns the gateway that every container uses for the family of `address`.
 pub(crate) fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { POD_GATEWAY4.into() } else { POD_GATEWAY6.into() }
+}
+
+/// Returns the ID of an interface's own route table.
+pub(super) fn interface_table(link: u32) -> u32 {
+    TABLE_BASE | (link & 0xffff)
+}
+
+/// Returns true for a default route through an interface on a named network.
+pub(super) fn is_named_default(route: &Route) -> bool {
+    (route.dst.prefix_len(), route.table, route.protocol) == (0, RT_TABLE_MAIN, RT_PROTOCOL)
+        && route.metric > Some(FALLBACK_METRIC)
+}
+
+/// The properties of a named network that determine a container's routes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NamedNetwork<'a> {
+    /// One subnet per family.
+    pub subnets: &'a [IpNet],
+    /// Which traffic may enter and leave the network.
+    pub isolation: Isolation,
 }
 
 /// Routes and source rules of one interface.
@@ -52,8 +73,9 @@ pub(crate) fn compute_routing(
         let family = Family::of(*address);
         let gateway = gateway(*address);
         let default_dst = IpNet::new_assert(family.unspecified(), 0);
-        let default =
-            others.iter().find(|route| route.dst == default_dst && route.table == RT_TABLE_MAIN);
+        let default = others.iter().find(|route| {
+            route.dst == default_dst && route.table == RT_TABLE_MAIN && !is_named_default(route)
+        });
         let first_is_ours = default.is_some_and(|route| {
             route.gateway == Some(gateway)
                 && neighbors.iter().any(|n| {
@@ -69,7 +91,7 @@ pub(crate) fn compute_routing(
                 .filter(|dst| Family::of_net(dst) == family)
                 .collect(),
             (None, None) => {
-                let fallback = pods.into_iter().map(|dst| PodRoute { dst, gateway, table: None });
+                let fallback = pods.into_iter().map(|dst| PodRoute::new(dst, gateway));
                 routing.fallback.extend(fallback);
                 vec![default_dst]
             }
@@ -77,14 +99,60 @@ pub(crate) fn compute_routing(
             (None, Some(_)) => pods,
         };
         let has_default = main.contains(&default_dst);
-        routing.routes.extend(main.into_iter().map(|dst| PodRoute { dst, gateway, table: None }));
+        routing.routes.extend(main.into_iter().map(|dst| PodRoute::new(dst, gateway)));
         if default.is_some() && !has_default {
-            let table = TABLE_BASE | (link & 0xffff);
-            routing.routes.push(PodRoute { dst: default_dst, gateway, table: Some(table) });
-            routing.rules.push((*address, table));
+            routing.add_interface_table(*address, link);
         }
     }
     routing
+}
+
+/// Computes the routes and rules of an interface on a named network.
+///
+/// They do not depend on the container's other interfaces, which may come and go in any order. The
+/// metric grows with the interface index, and loses to those of all other networks. So the first
+/// named network has the default route unless another network does, and the next one takes over
+/// when it is disconnected.
+pub(crate) fn compute_named_routing(
+    addresses: &[IpAddr],
+    ranges: &[IpNet],
+    configured: Option<&[RouteConf]>,
+    link: u32,
+    network: NamedNetwork<'_>,
+) -> Routing {
+    let mut routing = Routing::default();
+    let metric = Some(FALLBACK_METRIC.saturating_add(link));
+    for address in addresses {
+        let family = Family::of(*address);
+        let mut main = match network.isolation {
+            Isolation::None => ranges.to_vec(),
+            Isolation::Isolated | Isolation::Internal => network.subnets.to_vec(),
+        };
+        if network.isolation != Isolation::Internal {
+            match configured {
+                Some(routes) => main.extend(routes.iter().map(|route| route.dst)),
+                None => main.push(IpNet::new_assert(family.unspecified(), 0)),
+            }
+            routing.add_interface_table(*address, link);
+        }
+        main.retain(|dst| Family::of_net(dst) == family);
+        main.sort_unstable();
+        main.dedup();
+        let route = |dst| PodRoute { metric, ..PodRoute::new(dst, gateway(*address)) };
+        routing.routes.extend(main.into_iter().map(route));
+    }
+    routing
+}
+
+impl Routing {
+    /// Sends all packets from `address` through `link`.
+    fn add_interface_table(&mut self, address: IpAddr, link: u32) {
+        let default_dst = IpNet::new_assert(Family::of(address).unspecified(), 0);
+        let table = interface_table(link);
+        let route = PodRoute::new(default_dst, gateway(address));
+        self.routes.push(PodRoute { table: Some(table), ..route });
+        self.rules.push((address, table));
+    }
 }
 
 #[cfg(test)]
@@ -161,6 +229,37 @@ mod tests {
         let other_table = Route { table: 7, ..default_via("192.0.2.1") };
         let v6 = default_via("fe80::1");
         assert_eq!(main_table(&plan(None, &[other_table, v6], MAC)), ["0.0.0.0/0"]);
+    }
+
+    fn plan_named(isolation: Isolation, configured: Option<&[RouteConf]>, link: u32) -> Routing {
+        let ranges = ["10.32.0.0/12".parse().unwrap()];
+        let subnets = ["10.40.0.0/24".parse().unwrap(), "fd00:0:0:1::/64".parse().unwrap()];
+        let network = NamedNetwork { subnets: &subnets, isolation };
+        compute_named_routing(&["10.40.0.1".parse().unwrap()], &ranges, configured, link, network)
+    }
+
+    #[test]
+    fn a_named_network_routes_what_its_isolation_lets_it_reach() {
+        let routes = ["10.0.0.0/8", "10.40.0.0/24"]
+            .map(|dst| RouteConf { dst: dst.parse().unwrap(), gw: None });
+        for (isolation, configured, main, rules) in [
+            (Isolation::Isolated, None, "0.0.0.0/0 10.40.0.0/24", 1),
+            (Isolation::Isolated, Some(&routes[..]), "10.0.0.0/8 10.40.0.0/24", 1),
+            (Isolation::None, None, "0.0.0.0/0 10.32.0.0/12", 1),
+            (Isolation::Internal, None, "10.40.0.0/24", 0),
+            (Isolation::Internal, Some(&routes[..]), "10.40.0.0/24", 0),
+        ] {
+            let routing = plan_named(isolation, configured, 5);
+            assert_eq!(main_table(&routing).join(" "), main, "{isolation:?}");
+            assert_eq!(routing.rules.len(), rules, "{isolation:?}");
+        }
+    }
+
+    #[test]
+    fn the_pod_network_takes_the_default_route_from_a_named_network() {
+        let metric = plan_named(Isolation::Isolated, None, 2).routes.pop().unwrap().metric;
+        let named = Route { protocol: RT_PROTOCOL, metric, ..default_via("169.254.1.1") };
+        assert_eq!(main_table(&plan(None, &[named], MAC)), ["0.0.0.0/0"]);
     }
 
     /// VPNs install such routes.

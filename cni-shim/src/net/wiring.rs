@@ -14,12 +14,13 @@ use weft_proto::cni::{Bandwidth, CniError, RouteConf, code};
 use weft_proto::names;
 
 use super::message::{self, PodRoute};
-use super::routing::{Routing, compute_routing, gateway};
+use super::routing::{NamedNetwork, Routing, compute_named_routing, compute_routing, gateway};
 use super::socket::{Batch, KernelError, Replies, Socket};
 use super::tbf;
 
-const NOT_FOUND: &[Errno] = &[Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
-const ALREADY_EXISTS: &[Errno] = &[Errno::EEXIST];
+pub(super) const NOT_FOUND: &[Errno] =
+    &[Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
+pub(super) const ALREADY_EXISTS: &[Errno] = &[Errno::EEXIST];
 /// Errors from a kernel without IPv6, or a device whose MTU is too small for it.
 const IPV6_UNAVAILABLE: &[Errno] = &[Errno::EAFNOSUPPORT, Errno::EOPNOTSUPP, Errno::EINVAL];
 /// Errors from a kernel without `clsact`.
@@ -45,6 +46,8 @@ pub(crate) struct Wiring<'a> {
     pub sources: &'a [IpAddr],
     /// The pod CIDRs.
     pub ranges: &'a [ipnet::IpNet],
+    /// The named network, unless this is the default pod network.
+    pub network: Option<NamedNetwork<'a>>,
     /// Routes from the CNI configuration, which replace the default route.
     pub routes: Option<&'a [RouteConf]>,
     /// True if the pod has host ports.
@@ -219,7 +222,7 @@ pub(crate) fn bring_lo_up(pod: &mut Socket) -> Result<(), KernelError> {
     pod.run(&batch).map(drop)
 }
 
-fn dump_routes(pod: &mut Socket, family: Family) -> Result<Vec<Route>, KernelError> {
+pub(super) fn dump_routes(pod: &mut Socket, family: Family) -> Result<Vec<Route>, KernelError> {
     pod.query(&route::dump(RTM_GETROUTE, Some(family)), "list the container's routes", Route::parse)
 }
 
@@ -466,6 +469,10 @@ impl Wiring<'_> {
         known: Option<&[Route]>,
         link: u32,
     ) -> Result<Routing, KernelError> {
+        if let Some(network) = self.network {
+            let Self { addresses, ranges, routes, .. } = *self;
+            return Ok(compute_named_routing(addresses, ranges, routes, link, network));
+        }
         let mut others = Vec::new();
         for address in self.addresses {
             match known.filter(|_| address.is_ipv4()) {

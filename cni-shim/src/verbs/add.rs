@@ -3,17 +3,43 @@
 use std::net::IpAddr;
 
 use weft_netlink::route::Link;
-use weft_proto::api::{AttachRequest, Attachment};
+use weft_proto::api::{AttachRequest, Attachment, NetworkInfo, NetworkRequest};
 use weft_proto::attachment::Alias;
 use weft_proto::cni::{CniError, CniResult, Conf, Env, Interface, IpConfig, Route, code};
+use weft_proto::ledger::Isolation;
 use weft_proto::names::{MIN_MTU, format_mac};
 
 use super::del;
 use super::early_setup::{EarlySetup, Prepared};
-use crate::agent::{Agent, run_dir};
-use crate::net::{Plan, PodRoute, Wiring, enable_v6, gateway, wait_for_activation};
+use crate::agent::{Agent, run_dir, too_old_error};
+use crate::net::{NamedNetwork, Plan, PodRoute, Wiring, enable_v6, gateway, wait_for_activation};
 use crate::netns::Sandbox;
 use crate::release_marker;
+
+/// An attachment's place in a named network.
+pub(crate) struct Membership {
+    pub request: NetworkRequest,
+    /// `None` if the agent did not know the network. Its response to the request then says why.
+    pub network: Option<NetworkInfo>,
+}
+
+impl Membership {
+    fn is_internal(&self) -> bool {
+        self.network.as_ref().is_some_and(|network| network.isolation == Isolation::Internal)
+    }
+
+    /// Returns the network, if the agent's response confirms that it has used this one.
+    fn confirm(&self, attachment: &Attachment) -> Result<NamedNetwork<'_>, CniError> {
+        let name = &self.request.name;
+        match &self.network {
+            _ if attachment.subnets.is_empty() => Err(too_old_error(name)),
+            Some(network) if network.subnets == attachment.subnets => {
+                Ok(NamedNetwork { subnets: &network.subnets, isolation: network.isolation })
+            }
+            _ => Err(CniError::new(code::TRY_AGAIN, format!("network {name:?} has just changed"))),
+        }
+    }
+}
 
 pub(crate) fn run(
     env: &Env,
@@ -21,18 +47,37 @@ pub(crate) fn run(
     agent: &Agent,
     early: EarlySetup,
 ) -> Result<String, CniError> {
+    let membership = match conf.network.request(&env.args)? {
+        Some(request) => Some(Membership { network: agent.network(&request.name)?, request }),
+        None => None,
+    };
+    let outcome = attach(env, conf, membership.as_ref(), agent, early)?;
+    Ok(format!("{}\n", outcome.to_json(conf.version, conf.prev_result.as_ref())))
+}
+
+/// Attaches a container to a named network, or else to the default pod network.
+pub(crate) fn attach(
+    env: &Env,
+    conf: &Conf,
+    membership: Option<&Membership>,
+    agent: &Agent,
+    early: EarlySetup,
+) -> Result<CniResult, CniError> {
     // Fail on a bad namespace before an address is leased.
     let sandbox = early.sandbox()?;
     // A release marker from an earlier DEL must not apply to the new attachment.
     release_marker::remove(&run_dir(conf), &env.key);
+    // Runtimes pass the host ports for each of a container's networks, and the first one gets them.
+    let is_internal = membership.is_some_and(Membership::is_internal);
+    let port_mappings = if is_internal { Vec::new() } else { conf.port_mappings.clone() };
     let request = AttachRequest {
         key: env.key.clone(),
         netns: env.netns.clone(),
         args: env.args.clone(),
-        port_mappings: conf.port_mappings.clone(),
+        port_mappings,
         wait_ms: None,
         network: Some(conf.name.clone()),
-        named_network: None,
+        named_network: membership.map(|membership| membership.request.clone()),
     };
     let attachment = agent.attach(request)?;
     let prepared = early.finish();
@@ -40,18 +85,21 @@ pub(crate) fn run(
     // Assume that an existing lease is in use until the kernel state has been read, unless this
     // call has just created its pair.
     let mut progress = Progress { reused: attachment.existing && !created, created };
-    match wire(env, conf, agent, &sandbox, &attachment, prepared, &mut progress) {
-        Ok(outcome) => {
-            Ok(format!("{}\n", outcome.to_json(conf.version, conf.prev_result.as_ref())))
-        }
-        Err(error) => {
-            // An attachment that worked before this call keeps working.
-            if !progress.reused {
-                undo(env, conf, agent, &progress);
-            }
-            Err(error)
-        }
+    let call = Call { env, conf, membership, agent };
+    let outcome = wire(call, &sandbox, &attachment, prepared, &mut progress);
+    // An attachment that worked before this call keeps working.
+    if outcome.is_err() && !progress.reused {
+        undo(env, conf, agent, &progress);
     }
+    outcome
+}
+
+#[derive(Clone, Copy)]
+struct Call<'a> {
+    env: &'a Env,
+    conf: &'a Conf,
+    membership: Option<&'a Membership>,
+    agent: &'a Agent,
 }
 
 struct Progress {
@@ -60,14 +108,13 @@ struct Progress {
 }
 
 fn wire(
-    env: &Env,
-    conf: &Conf,
-    agent: &Agent,
+    Call { env, conf, membership, agent }: Call<'_>,
     sandbox: &Sandbox,
     attachment: &Attachment,
     prepared: Option<Prepared>,
     progress: &mut Progress,
 ) -> Result<CniResult, CniError> {
+    let network = membership.map(|membership| membership.confirm(attachment)).transpose()?;
     let addresses = &attachment.addresses;
     let (v4, v6): (Vec<&IpAddr>, Vec<&IpAddr>) =
         addresses.iter().partition(|address| address.is_ipv4());
@@ -81,27 +128,31 @@ fn wire(
         format!("{namespace}/{name}")
     });
     let uid = env.args.get("K8S_POD_UID").cloned();
+    let mac = parse_mac(&attachment.mac)
+        .ok_or_else(|| invalid_response("its mac is not a valid MAC address"))?;
+    let is_mac_requested = membership.is_some_and(|membership| membership.request.mac.is_some());
     let alias = Alias {
         key: env.key.clone(),
         addresses: attachment.addresses.clone(),
         pod,
         uid,
         origin: None,
-        mac: None,
+        mac: is_mac_requested.then_some(mac),
     };
     let wiring = Wiring {
         key: &env.key,
         host_ifname: &attachment.host_ifname,
-        mac: parse_mac(&attachment.mac)
-            .ok_or_else(|| invalid_response("its mac is not a valid MAC address"))?,
+        mac,
         gateway_mac: parse_mac(&attachment.gateway_mac)
             .ok_or_else(|| invalid_response("its gateway_mac is not a valid MAC address"))?,
         mtu: mtu(conf, attachment)?,
         addresses: &attachment.addresses,
         sources: &attachment.sources,
         ranges: &attachment.ranges,
+        network,
         routes: conf.routes.as_deref(),
-        host_ports: !conf.port_mappings.is_empty(),
+        host_ports: !conf.port_mappings.is_empty()
+            && !membership.is_some_and(Membership::is_internal),
         alias: alias
             .to_text()
             .ok_or_else(|| invalid_response("its addresses do not fit in the interface alias"))?,

@@ -1,30 +1,49 @@
 //! DEL: a single request to the agent. If that fails, the plugin deletes the veth pair itself and
 //! leaves a release marker.
 
-use std::io::Write;
-
 use weft_netlink::route::Link;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::cni::{CniError, Conf, Env};
 use weft_proto::names;
 
 use crate::agent::{Agent, run_dir};
-use crate::net::{KernelError, Socket, delete_veth, link_named};
-use crate::release_marker;
+use crate::net::{KernelError, Socket, delete_rules, delete_veth, link_named};
+use crate::netns::Sandbox;
+use crate::{release_marker, warn};
 
-pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError> {
+/// Detaches a container. `is_named` is true if the attachment is on a named network.
+pub(crate) fn run(env: &Env, conf: &Conf, is_named: bool, agent: &Agent) {
+    // The container may keep running on its other networks, whose routes must take over at once.
+    // It may also be attached again with the same address, so nothing is left for later.
+    if is_named {
+        // The rules do no harm without their interface, and the namespace may be gone already.
+        let _ = clear_rules(env);
+    }
     match agent.detach(&env.key) {
         // The agent removes the route, frees the addresses, and deletes the interface later in a
         // batch.
-        Ok(()) => release_marker::remove(&run_dir(conf), &env.key),
+        Ok(()) => {
+            release_marker::remove(&run_dir(conf), &env.key);
+            if is_named {
+                clear_kernel(&env.key);
+            }
+        }
         Err(error) => {
-            log(&format!("{error}; removing {} without the agent", env.key));
+            warn(&format!("{error}; removing {} without the agent", env.key));
             clear_kernel(&env.key);
             if let Err(error) = release_marker::write(&run_dir(conf), &env.key) {
                 // The agent's sweep also finds leases without an interface, only later.
-                log(&format!("cannot write the release marker for the agent: {error}"));
+                warn(&format!("cannot write the release marker for the agent: {error}"));
             }
         }
+    }
+}
+
+/// Deletes the attachment's routing rules in the container.
+fn clear_rules(env: &Env) -> Result<(), CniError> {
+    let mut pod = Sandbox::open(&env.netns)?.run(Socket::open)?;
+    if let Some(link) = link_named(&mut pod, &env.key.ifname)? {
+        delete_rules(&mut pod, link.index)?;
     }
     Ok(())
 }
@@ -36,7 +55,7 @@ pub(crate) fn clear_kernel(key: &AttachmentKey) {
         .map_err(|error| error.to_string())
         .and_then(|mut socket| clear_with(&mut socket, key).map_err(|error| error.to_string()));
     if let Err(error) = cleared {
-        log(&format!("cannot completely remove {key}: {error}"));
+        warn(&format!("cannot completely remove {key}: {error}"));
     }
 }
 
@@ -49,8 +68,4 @@ fn clear_with(socket: &mut Socket, key: &AttachmentKey) -> Result<(), KernelErro
         Some(link) => delete_veth(socket, link.index),
         None => Ok(()),
     }
-}
-
-fn log(text: &str) {
-    let _ = writeln!(std::io::stderr(), "weft: {text}");
 }

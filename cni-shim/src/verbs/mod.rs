@@ -1,8 +1,8 @@
 //! The CNI operations (verbs).
 
-mod add;
+pub(crate) mod add;
 mod check;
-mod del;
+pub(crate) mod del;
 mod early_setup;
 mod gc;
 pub(crate) mod loopback;
@@ -28,7 +28,10 @@ pub(crate) fn run(
             let early = early.unwrap_or_else(|| EarlySetup::new(env));
             add::run(env, conf, &agent, early)
         }
-        Command::Del => del::run(env, conf, &agent).map(|()| String::new()),
+        Command::Del => {
+            del::run(env, conf, conf.network.name.is_some(), &agent);
+            Ok(String::new())
+        }
         Command::Check => check::run(env, conf, &agent).map(|()| String::new()),
         Command::Status => status::run(conf, &agent).map(|()| String::new()),
         Command::Gc => gc::run(conf, &agent).map(|()| String::new()),

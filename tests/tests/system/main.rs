@@ -8,6 +8,7 @@ mod chart;
 mod churn;
 mod cluster_status;
 mod cni;
+mod cni_networks;
 mod container;
 mod datapath;
 mod dead_links;
