@@ -1,10 +1,13 @@
 //! The weft CNI plugin, which a container runtime executes to attach a container to the network or
 //! detach it. Each call is one process without an async runtime. It is single-threaded, except for
 //! a helper thread that starts the slow steps of an ADD early (`verbs/early_setup.rs`).
+//!
+//! The same binary is podman's netavark plugin.
 
 mod agent;
 mod http;
 mod net;
+mod netavark;
 mod netns;
 mod release_marker;
 mod startup;
@@ -18,6 +21,8 @@ use std::time::Instant;
 // For the fuzz targets.
 #[doc(hidden)]
 pub use http::{HttpError, Response, encode_segment, parse};
+#[doc(hidden)]
+pub use netavark::fuzz_netavark;
 
 use verbs::{EarlySetup, loopback};
 use weft_proto::cni::{CniError, Command, Conf, Env, SpecVersion, code};
@@ -51,6 +56,13 @@ fn handle_call(arguments: &[&OsStr]) -> u8 {
     if let Some(argument) = argument.filter(|_| get("CNI_COMMAND").is_none()) {
         if argument.trim_start_matches('-') == "version" {
             return print(&format!("weft CNI plugin {}\n", env!("CARGO_PKG_VERSION")), SUCCESS);
+        }
+        if let Some(verb) = netavark::Verb::parse(argument) {
+            let netns = arguments.get(2).copied().and_then(OsStr::to_str).unwrap_or_default();
+            return match netavark::run(verb, netns, &get) {
+                Ok(text) => print(&text, SUCCESS),
+                Err(error) => print(&netavark::error_text(&error), FAILURE),
+            };
         }
     }
     let env = Env::read(get);

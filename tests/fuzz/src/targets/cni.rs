@@ -17,6 +17,7 @@ pub(super) fn confs() -> Vec<Vec<u8>> {
     [
         r#"{"cniVersion":"1.0.0","name":"weft","type":"weft","mtu":1400,"hairpinMode":true,"ipam":{"routes":[{"dst":"0.0.0.0/0","gw":"169.254.1.1"}]},"dns":{"nameservers":["10.0.0.1"]},"runtimeConfig":{"portMappings":[{"hostPort":80,"containerPort":8080,"protocol":"tcp","hostIP":"192.0.2.1"}],"bandwidth":{"ingressRate":1000,"ingressBurst":1000,"egressRate":0,"egressBurst":0}},"agentAddr":"127.0.0.1:6784","runDir":"/run/weft","logFile":"/x","disableGC":true}"#,
         r#"{"cniVersion":"1.1.0","name":"weft","cni.dev/valid-attachments":[{"containerID":"a","ifname":"eth0"}],"prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"eth0","mac":"0a:58:0a:20:00:05","mtu":1450,"sandbox":"/x"}],"ips":[{"address":"10.32.0.5/32","gateway":"169.254.1.1","interface":0}],"routes":[{"dst":"0.0.0.0/0","gw":"169.254.1.1","table":7}],"dns":{}}}"#,
+        r#"{"cniVersion":"1.0.0","name":"app","weftNetwork":"app","runtimeConfig":{"ips":["10.40.0.9/24"]},"args":{"cni":{"mac":"02:00:00:00:00:07"}}}"#,
         r#"{"cniVersion":"0.2.0","name":"weft","prevResult":{"cniVersion":"0.2.0","ip4":{"ip":"10.32.0.5/32","gateway":"169.254.1.1","routes":[{"dst":"0.0.0.0/0"}]},"dns":{}}}"#,
     ]
     .map(|text| text.as_bytes().to_vec())
@@ -32,6 +33,9 @@ pub(super) fn conf(bytes: &[u8]) {
         Err(error) => return assert_valid_error(&error),
     };
     assert!(conf.mtu != Some(0) && !conf.name.is_empty());
+    if let Err(error) = conf.network.request(&std::collections::BTreeMap::new()) {
+        assert_valid_error(&error);
+    }
     let Some(prev) = &conf.prev_result else { return };
     match CniResult::parse(prev) {
         Ok(outcome) => {
@@ -83,6 +87,15 @@ pub(super) fn env(bytes: &[u8]) {
     if let Err(error) = parse_args(&text) {
         assert_valid_error(&error);
     }
+}
+
+pub(super) fn netavark_calls() -> Vec<Vec<u8>> {
+    let network = r#"{"name":"app","id":"2f25","driver":"weft","subnets":[{"subnet":"10.40.0.0/24"},{"subnet":"fd00::/64"}],"ipv6_enabled":true,"internal":false,"dns_enabled":true,"options":{"name":"shop","mtu":"1300","run_dir":"/run/weft"},"ipam_options":{"driver":"none"}}"#;
+    let container = format!(
+        r#"{{"container_id":"75ab","container_name":"web","port_mappings":[{{"container_port":80,"host_ip":"192.0.2.1","host_port":8080,"protocol":"tcp,udp","range":3}}],"network":{network},"network_options":{{"aliases":["www"],"interface_name":"eth0","static_ips":["10.40.0.9"],"static_mac":"02:00:00:00:00:07"}}}}"#
+    );
+    let resolv_conf = "nameserver 192.0.2.53\nnameserver fe80::1%eth0\nsearch example.com\n";
+    [network, &container, resolv_conf].map(|text| text.as_bytes().to_vec()).into()
 }
 
 pub(super) fn aliases() -> Vec<Vec<u8>> {

@@ -44,6 +44,7 @@ pub(crate) const ALL: &[Target] = &[
     target("http_client", api::client, api::responses),
     target("cni_conf", cni::conf, cni::confs),
     target("cni_env", cni::env, cni::envs),
+    target("netavark", weft_cni_shim::fuzz_netavark, cni::netavark_calls),
     target("alias", cni::alias, cni::aliases),
     target("config", config::config, config::configs),
     target("netlink", netlink::netlink, netlink::links),
