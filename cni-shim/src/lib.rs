@@ -24,6 +24,10 @@ pub use http::{HttpError, Response, encode_segment, parse};
 #[doc(hidden)]
 pub use netavark::fuzz_netavark;
 
+// For the Docker driver.
+pub use net::{HostVeths, PeerLocation};
+pub use release_marker::write as write_release_marker;
+
 use verbs::{EarlySetup, loopback};
 use weft_proto::cni::{CniError, Command, Conf, Env, SpecVersion, code};
 

@@ -16,7 +16,7 @@ fn marker_path(run_dir: &Path, key: &AttachmentKey) -> PathBuf {
 
 /// Atomically writes the marker file that tells the agent that this attachment (a pod's interface)
 /// was deleted while the agent was down.
-pub(crate) fn write(run_dir: &Path, key: &AttachmentKey) -> io::Result<()> {
+pub fn write(run_dir: &Path, key: &AttachmentKey) -> io::Result<()> {
     let path = marker_path(run_dir, key);
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;

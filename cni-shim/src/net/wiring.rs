@@ -61,7 +61,7 @@ pub(crate) struct Wiring<'a> {
 }
 
 /// Which existing veth pairs an ADD deletes or reuses before it configures the pod's interface.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Plan {
     /// Indexes of the host-side veths of stale pairs, which must be deleted.
     stale: Vec<u32>,
