@@ -1,3 +1,5 @@
 //! The network and IPAM driver for Docker.
 
-fn main() {}
+fn main() -> std::process::ExitCode {
+    weft_driver::run()
+}

@@ -1,0 +1,173 @@
+//! The client for the agent's local API.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::net::UnixStream;
+use weft_http::{Request, Response};
+use weft_proto::api::{
+    ApiError, AttachRequest, Attachment, JoinNetwork, LeaseInfo, NetworkInfo, NetworkRequest,
+    Readiness, TOKEN_HEADER,
+};
+use weft_proto::attachment::AttachmentKey;
+use weft_proto::names::{SOCKET_FILE, TOKEN_FILE};
+
+/// Marks the errors of starts that may succeed later. Docker stores them with the container.
+pub(crate) const TEMPORARY_FAILURE: &str = "temporary failure";
+/// Timeout of a request that the agent answers on its own.
+pub(crate) const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// [`AttachRequest::network`] in the driver's leases.
+const LEASE_NETWORK: &str = "docker";
+
+/// Why a request to the agent failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AgentError {
+    /// The agent is down or starting, or has no quorum or no free address.
+    #[error("{TEMPORARY_FAILURE}: {0}")]
+    Unavailable(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    Rejected(String),
+}
+
+pub(crate) struct Agent {
+    run_dir: PathBuf,
+}
+
+impl Agent {
+    pub(crate) fn new(run_dir: &Path) -> Self {
+        Self { run_dir: run_dir.to_owned() }
+    }
+
+    /// Creates or updates a lease. The agent may wait for an address for up to `wait`.
+    pub(crate) async fn attach(
+        &self,
+        key: AttachmentKey,
+        network: NetworkRequest,
+        wait: Duration,
+    ) -> Result<Attachment, AgentError> {
+        let request = AttachRequest {
+            key,
+            netns: String::new(),
+            args: BTreeMap::new(),
+            port_mappings: Vec::new(),
+            wait_ms: u64::try_from(wait.as_millis()).ok(),
+            network: Some(LEASE_NETWORK.to_owned()),
+            named_network: Some(network),
+        };
+        let timeout = wait + LOCAL_TIMEOUT;
+        decode(&self.send("POST", "/v1/attachments", Some(&request), timeout).await?)
+    }
+
+    /// Frees a lease, if it exists.
+    pub(crate) async fn detach(&self, key: &AttachmentKey) -> Result<(), AgentError> {
+        self.delete(&format!("/v1/attachments/{key}"), LOCAL_TIMEOUT).await
+    }
+
+    pub(crate) async fn join(
+        &self,
+        name: &str,
+        user: &str,
+        request: &JoinNetwork,
+        timeout: Duration,
+    ) -> Result<NetworkInfo, AgentError> {
+        decode(&self.send("PUT", &user_path(name, user), Some(request), timeout).await?)
+    }
+
+    pub(crate) async fn leave(
+        &self,
+        name: &str,
+        user: &str,
+        timeout: Duration,
+    ) -> Result<(), AgentError> {
+        self.delete(&user_path(name, user), timeout).await
+    }
+
+    pub(crate) async fn leases(&self) -> Result<Vec<LeaseInfo>, AgentError> {
+        self.get("/v1/attachments").await
+    }
+
+    pub(crate) async fn networks(&self) -> Result<Vec<NetworkInfo>, AgentError> {
+        self.get("/v1/networks").await
+    }
+
+    pub(crate) async fn node_name(&self) -> Result<String, AgentError> {
+        let status: serde_json::Value = self.get("/v1/status").await?;
+        let name = status["node"]["name"].as_str().map(str::to_owned);
+        name.ok_or_else(|| AgentError::Rejected("the agent's status has no node name".to_owned()))
+    }
+
+    pub(crate) async fn is_ready(&self) -> bool {
+        self.get::<Readiness>("/v1/ready").await.is_ok_and(|readiness| readiness.ready)
+    }
+
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, AgentError> {
+        decode(&self.send("GET", path, None::<&()>, LOCAL_TIMEOUT).await?)
+    }
+
+    async fn delete(&self, path: &str, timeout: Duration) -> Result<(), AgentError> {
+        match self.send("DELETE", path, None::<&()>, timeout).await {
+            Ok(_) | Err(AgentError::NotFound(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn send(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&impl Serialize>,
+        timeout: Duration,
+    ) -> Result<Response, AgentError> {
+        let socket = self.run_dir.join(SOCKET_FILE);
+        let body = body.and_then(|body| serde_json::to_vec(body).ok()).unwrap_or_default();
+        let exchange = async {
+            let stream = UnixStream::connect(&socket).await?;
+            let token = std::fs::read_to_string(self.run_dir.join(TOKEN_FILE))?;
+            let request =
+                Request::new(method, "localhost", path).header(TOKEN_HEADER, token.trim());
+            request.header("content-type", "application/json").body(&body).send(stream).await
+        };
+        match tokio::time::timeout(timeout, exchange).await {
+            Ok(Ok(response)) if response.is_success() => Ok(response),
+            Ok(Ok(response)) => Err(classify(&response)),
+            Ok(Err(error)) => Err(AgentError::Unavailable(format!(
+                "the weft agent does not answer at {} ({error}); see `systemctl status weft`",
+                socket.display()
+            ))),
+            Err(_) => Err(AgentError::Unavailable(
+                "the weft agent did not answer in time, perhaps because it has no quorum; see \
+                 `agent status`"
+                    .to_owned(),
+            )),
+        }
+    }
+}
+
+fn user_path(name: &str, user: &str) -> String {
+    format!("/v1/networks/{name}/users/{user}")
+}
+
+fn decode<T: DeserializeOwned>(response: &Response) -> Result<T, AgentError> {
+    response.json().map_err(|error| AgentError::Rejected(format!("the agent's {error:#}")))
+}
+
+fn classify(response: &Response) -> AgentError {
+    let (message, retry) = match response.json::<ApiError>() {
+        Ok(error) => (error.message, error.retry_after_ms.is_some()),
+        Err(_) => {
+            (format!("the agent answered HTTP {}: {}", response.code, response.text()), false)
+        }
+    };
+    match response.code {
+        // A restarting agent may replace its token during the request.
+        401 | 403 | 503 => AgentError::Unavailable(message),
+        _ if retry => AgentError::Unavailable(message),
+        404 => AgentError::NotFound(message),
+        _ => AgentError::Rejected(message),
+    }
+}

@@ -1,0 +1,250 @@
+//! The life cycle of an endpoint: its addresses, its veth pair and its resolver.
+//!
+//! Docker requests each address separately, and then creates the endpoint. Only the MAC connects
+//! these calls. `DeleteEndpoint` frees the lease. `ReleaseAddress` frees only a reservation,
+//! because by then a deleted endpoint's address may belong to another container.
+
+use std::net::IpAddr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use ipnet::IpNet;
+use weft_cni_shim::{HostVeths, write_release_marker};
+use weft_proto::Family;
+use weft_proto::api::{Attachment, NetworkRequest};
+use weft_proto::attachment::AttachmentKey;
+use weft_proto::names::format_mac;
+use weft_resolver::DOCKER_DNS_SERVER;
+
+use crate::agent::{AgentError, LOCAL_TIMEOUT, TEMPORARY_FAILURE};
+use crate::driver::Driver;
+use crate::protocol::{AddressRequest, EndpointRequest};
+use crate::state::{Endpoint, Network};
+use crate::validate;
+
+impl Driver {
+    /// Reserves one address, and returns it with the subnet's prefix length.
+    pub(crate) async fn request_address(&self, request: &AddressRequest) -> anyhow::Result<IpNet> {
+        let (mac, wanted) = validate::address(request)?;
+        let family = Family::of(request.pool.addr());
+        let (network_id, network) = self.network_with_subnet(request.pool)?;
+        let mut endpoint = self.take_reservation(&network_id, &network, mac);
+        if endpoint.addresses.iter().any(|address| Family::of(*address) == family) {
+            // An earlier start with this MAC was interrupted.
+            self.release(&endpoint).await;
+            endpoint = Endpoint::new(&network_id, mac);
+        }
+        let lease = NetworkRequest {
+            family: Some(family),
+            addresses: wanted.into_iter().collect(),
+            ..lease_request(&endpoint, &network)
+        };
+        let reserved = async {
+            let attachment = self.attach(&endpoint, &network, &lease).await?;
+            let address = attachment.addresses.into_iter().find(|own| request.pool.contains(own));
+            let address = address.context("the agent's address is outside the subnet")?;
+            endpoint.addresses.push(address);
+            self.state().add_endpoint(endpoint.clone())?;
+            Ok::<_, anyhow::Error>(IpNet::new(address, request.pool.prefix_len())?)
+        };
+        let reserved = reserved.await;
+        // The agent itself frees what a failed request allocated.
+        if reserved.is_err() && !endpoint.addresses.is_empty() {
+            self.release(&endpoint).await;
+        }
+        reserved
+    }
+
+    /// Frees the reservation of a start that failed before `CreateEndpoint`.
+    pub(crate) async fn release_address(&self, request: &AddressRequest) -> anyhow::Result<()> {
+        let Some(address) = validate::optional_address(&request.address)? else { return Ok(()) };
+        let reserves = |held: &Endpoint| held.id.is_none() && held.addresses.contains(&address);
+        let reservation = self.state().take_endpoint(reserves);
+        if let Some(reservation) = reservation {
+            self.release(&reservation).await;
+        }
+        Ok(())
+    }
+
+    /// Turns a reservation into an endpoint with a veth pair.
+    ///
+    /// It requests the addresses again. So if the reservation was lost, Docker still cannot use an
+    /// address that the agent has not leased to this endpoint.
+    pub(crate) async fn create_endpoint(&self, request: &EndpointRequest) -> anyhow::Result<()> {
+        let (mac, addresses) = validate::interface(request)?;
+        if self.state().endpoint(&request.endpoint_id).is_some() {
+            return Ok(());
+        }
+        let network_id = request.network_id.clone();
+        let network = self.state().network(&network_id).cloned();
+        let network = network.ok_or_else(|| self.unknown_network())?;
+        let mut reservation = self.take_reservation(&network_id, &network, mac);
+        if !reservation.addresses.iter().all(|reserved| addresses.contains(reserved)) {
+            self.release(&reservation).await;
+            reservation = Endpoint::new(&network_id, mac);
+        }
+        let id = Some(request.endpoint_id.clone());
+        let endpoint = Endpoint { id, network_id, addresses, ..reservation };
+        let created = async {
+            let lease = lease_request(&endpoint, &network);
+            let attachment = self.attach(&endpoint, &network, &lease).await?;
+            let attachment = Attachment { addresses: endpoint.addresses.clone(), ..attachment };
+            self.veths().create(&attachment, mac).map_err(|error| anyhow!("{error}"))?;
+            self.state().add_endpoint(endpoint.clone())
+        };
+        let created = created.await;
+        if created.is_err() {
+            self.release(&endpoint).await;
+        }
+        created
+    }
+
+    /// Starts the container's resolver. Returns the name of the interface that Docker must move.
+    pub(crate) async fn join(&self, request: &EndpointRequest) -> anyhow::Result<String> {
+        let sandbox = Some(request.sandbox_key.clone());
+        let endpoint =
+            self.state().update_endpoint(&request.endpoint_id, |known| known.sandbox = sandbox);
+        let endpoint = endpoint.context("the endpoint is unknown: start the container again")?;
+        self.start_resolver(&endpoint).await;
+        Ok(HostVeths::peer_name(&endpoint.key()))
+    }
+
+    pub(crate) async fn leave(&self, id: &str) {
+        self.state().update_endpoint(id, |endpoint| endpoint.sandbox = None);
+        self.resolver.detach(id).await;
+    }
+
+    /// Frees an endpoint. After a reboot, Docker deletes endpoints that are no longer known.
+    pub(crate) async fn delete_endpoint(&self, id: &str) {
+        let endpoint = self.state().take_endpoint(|known| known.id.as_deref() == Some(id));
+        if let Some(endpoint) = endpoint {
+            self.release(&endpoint).await;
+        }
+    }
+
+    /// Starts the resolvers of the containers that an earlier run of the driver attached.
+    pub(crate) async fn resume_resolvers(&self) {
+        let endpoints = self.state().endpoints().to_vec();
+        for endpoint in &endpoints {
+            self.start_resolver(endpoint).await;
+        }
+    }
+
+    pub(crate) async fn start_resolver(&self, endpoint: &Endpoint) {
+        let network = self.state().network(&endpoint.network_id).map(|known| known.name.clone());
+        let (Some(id), Some(netns), Some(network)) =
+            (&endpoint.id, endpoint.sandbox.clone(), network)
+        else {
+            return;
+        };
+        let target = weft_resolver::Endpoint { netns, network, servers: vec![DOCKER_DNS_SERVER] };
+        if let Err(error) = self.resolver.attach(id, target).await {
+            tracing::warn!(endpoint = id, "cannot resolve the names of other hosts yet: {error:#}");
+        }
+    }
+
+    /// Writes an endpoint's names into its lease, and restores the lease if the agent has lost it.
+    pub(crate) async fn update_lease(&self, id: &str) -> Result<(), AgentError> {
+        let (key, lease) = {
+            let state = self.state();
+            let Some(endpoint) = state.endpoint(id) else { return Ok(()) };
+            let Some(network) = state.network(&endpoint.network_id) else { return Ok(()) };
+            (endpoint.key(), lease_request(endpoint, network))
+        };
+        let updated = self.agent.attach(key.clone(), lease, LOCAL_TIMEOUT).await;
+        if self.state().endpoint(id).is_none() {
+            // The request may have recreated the lease of an endpoint that was deleted meanwhile.
+            self.release_lease(&key).await;
+            return Ok(());
+        }
+        updated.map(drop)
+    }
+
+    /// Frees everything that belongs to an endpoint that is no longer in the state.
+    pub(crate) async fn release(&self, endpoint: &Endpoint) {
+        if let Some(id) = &endpoint.id {
+            self.resolver.detach(id).await;
+        }
+        self.release_lease(&endpoint.key()).await;
+    }
+
+    /// Deletes a veth pair, and then frees its lease. An agent that is down does that when it starts.
+    pub(crate) async fn release_lease(&self, key: &AttachmentKey) {
+        let deleted = self.veths().delete(key);
+        if let Err(error) = deleted {
+            tracing::warn!(attachment = %key, "{error}");
+        }
+        if let Err(error) = self.agent.detach(key).await {
+            tracing::warn!(attachment = %key, "the agent will free the lease later: {error}");
+            // Without the marker, the agent frees the lease after two minutes.
+            let _ = write_release_marker(&self.run_dir, key);
+        }
+    }
+
+    /// Leases addresses for a container that is starting.
+    async fn attach(
+        &self,
+        endpoint: &Endpoint,
+        network: &Network,
+        lease: &NetworkRequest,
+    ) -> Result<Attachment, AgentError> {
+        let attempt = |wait: Duration| async move {
+            let attach = || self.agent.attach(endpoint.key(), lease.clone(), wait);
+            match attach().await {
+                // A node that was removed from the cluster has lost its networks.
+                Err(AgentError::NotFound(_)) => {
+                    self.join_network(&endpoint.network_id, network, wait).await?;
+                    attach().await
+                }
+                result => result,
+            }
+        };
+        let result = self.wait_for_agent(attempt).await;
+        if matches!(result, Err(AgentError::Unavailable(_))) {
+            self.start_failed.store(true, Relaxed);
+        }
+        result
+    }
+
+    /// Removes the reservation for this MAC from the state, or returns a new, empty one. While a
+    /// call holds a reservation, no other call can free it.
+    fn take_reservation(&self, network_id: &str, network: &Network, mac: [u8; 6]) -> Endpoint {
+        // Several Docker networks may share one weft network, so compare subnets instead of IDs.
+        let in_network = |address: &IpAddr| network.subnets.iter().any(|net| net.contains(address));
+        let matches = |known: &Endpoint| {
+            known.id.is_none() && known.mac == mac && known.addresses.iter().all(in_network)
+        };
+        self.state().take_endpoint(matches).unwrap_or_else(|| Endpoint::new(network_id, mac))
+    }
+
+    fn network_with_subnet(&self, subnet: IpNet) -> anyhow::Result<(String, Network)> {
+        let state = self.state();
+        let found = state.networks().find(|(_, network)| network.subnets.contains(&subnet));
+        let (id, network) = found.ok_or_else(|| self.unknown_network())?;
+        Ok((id.clone(), network.clone()))
+    }
+
+    fn unknown_network(&self) -> anyhow::Error {
+        self.start_failed.store(true, Relaxed);
+        anyhow!(
+            "--ipam-driver weft works only with --driver weft. If the network has both, this is a \
+             {TEMPORARY_FAILURE}: the driver has lost its state, and restores it from Docker's API"
+        )
+    }
+}
+
+/// Builds the request for exactly the addresses and names that an endpoint has.
+fn lease_request(endpoint: &Endpoint, network: &Network) -> NetworkRequest {
+    NetworkRequest {
+        name: network.name.clone(),
+        // A container may have IPv6 disabled in a dual-stack network.
+        family: match endpoint.addresses[..] {
+            [only] => Some(Family::of(only)),
+            _ => None,
+        },
+        addresses: endpoint.addresses.clone(),
+        mac: Some(format_mac(endpoint.mac)),
+        names: endpoint.names.clone(),
+    }
+}

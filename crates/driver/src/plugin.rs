@@ -1,0 +1,118 @@
+//! Serves Docker's plugin protocol: each call is `POST /Interface.Method` with a JSON body.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use anyhow::{Context, bail};
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use axum::{Json, Router};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use weft_host::panics::contain_panic;
+
+use crate::driver::Driver;
+use crate::protocol::{DRIVER_NAME, DeleteNetwork, EndpointRequest, GATEWAY_KEY, RequestPool};
+use crate::validate;
+
+pub(crate) fn router(driver: Arc<Driver>) -> Router {
+    Router::new().route("/{call}", post(handle)).with_state(driver)
+}
+
+async fn handle(
+    State(driver): State<Arc<Driver>>,
+    Path(call): Path<String>,
+    body: Bytes,
+) -> Response {
+    // The task completes the call even if dockerd exits meanwhile.
+    let task = tokio::spawn(contain_panic(async move {
+        let result = dispatch(&driver, &call, &body).await;
+        tracing::debug!(call, request = %String::from_utf8_lossy(&body).trim(), ?result);
+        match result {
+            Ok(Some(reply)) => Json(reply).into_response(),
+            Ok(None) => StatusCode::NOT_FOUND.into_response(),
+            Err(error) => {
+                tracing::warn!("{call}: {error:#}");
+                let field = if call.starts_with("IpamDriver.") { "Error" } else { "Err" };
+                Json(json!({ field: format!("{DRIVER_NAME}: {error:#}") })).into_response()
+            }
+        }
+    }));
+    task.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+}
+
+/// Executes a call. Returns `None` if the driver does not know it.
+async fn dispatch(driver: &Driver, call: &str, body: &[u8]) -> anyhow::Result<Option<Value>> {
+    if matches!(call, "Plugin.Activate" | "IpamDriver.RequestPool" | "IpamDriver.RequestAddress") {
+        driver.engine_called.store(true, Relaxed);
+    }
+    let mut reply = json!({});
+    match call {
+        "Plugin.Activate" => reply = json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
+        "IpamDriver.GetCapabilities" => reply = json!({"RequiresMACAddress": true}),
+        "IpamDriver.GetDefaultAddressSpaces" => {
+            reply = json!({
+                "LocalDefaultAddressSpace": DRIVER_NAME,
+                "GlobalDefaultAddressSpace": DRIVER_NAME,
+            });
+        }
+        "IpamDriver.RequestPool" => {
+            reply = pool_reply(&parse(body)?, driver.engine_checks_gateway.load(Relaxed))?;
+        }
+        "IpamDriver.RequestAddress" => {
+            reply = json!({"Address": driver.request_address(&parse(body)?).await?});
+        }
+        "IpamDriver.ReleaseAddress" => driver.release_address(&parse(body)?).await?,
+        "NetworkDriver.GetCapabilities" => {
+            reply =
+                json!({"Scope": "local", "ConnectivityScope": "global", "GwAllocChecker": true});
+        }
+        "NetworkDriver.GwAllocCheck" => reply = json!({"SkipIPv4": true, "SkipIPv6": true}),
+        "NetworkDriver.AllocateNetwork" => bail!(validate::SWARM_UNSUPPORTED),
+        "NetworkDriver.CreateNetwork" => driver.create_network(&parse(body)?).await?,
+        "NetworkDriver.DeleteNetwork" => {
+            driver.delete_network(&parse::<DeleteNetwork>(body)?.id).await;
+        }
+        "NetworkDriver.CreateEndpoint" => driver.create_endpoint(&parse(body)?).await?,
+        // Without a gateway in this reply, Docker adds docker_gwbridge for egress traffic and
+        // published ports.
+        "NetworkDriver.Join" => {
+            let name = driver.join(&parse(body)?).await?;
+            reply = json!({"InterfaceName": {"SrcName": name, "DstPrefix": "eth"}});
+        }
+        "NetworkDriver.Leave" => driver.leave(&parse::<EndpointRequest>(body)?.endpoint_id).await,
+        "NetworkDriver.DeleteEndpoint" => {
+            driver.delete_endpoint(&parse::<EndpointRequest>(body)?.endpoint_id).await;
+        }
+        "IpamDriver.ReleasePool"
+        | "NetworkDriver.FreeNetwork"
+        | "NetworkDriver.EndpointOperInfo"
+        | "NetworkDriver.ProgramExternalConnectivity"
+        | "NetworkDriver.RevokeExternalConnectivity"
+        | "NetworkDriver.DiscoverNew"
+        | "NetworkDriver.DiscoverDelete" => {}
+        _ => return Ok(None),
+    }
+    Ok(Some(reply))
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
+    serde_json::from_slice(body).context("cannot parse Docker's request")
+}
+
+/// Answers `RequestPool`, which does not say which network driver will use the pool.
+///
+/// Docker 28 requests a gateway only for the other drivers, and gets an error. Earlier versions
+/// request one unless the pool has one, so it gets the unspecified address with a prefix length of
+/// 0. That overlaps every network, so the bridge driver refuses it instead of routing the subnet.
+fn pool_reply(request: &RequestPool, engine_checks_gateway: bool) -> anyhow::Result<Value> {
+    let pool = validate::pool(request)?;
+    let mut reply = json!({"PoolID": pool, "Pool": pool, "Data": {}});
+    if !engine_checks_gateway {
+        reply["Data"][GATEWAY_KEY] = json!(if request.v6 { "::/0" } else { "0.0.0.0/0" });
+    }
+    Ok(reply)
+}

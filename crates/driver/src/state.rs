@@ -1,0 +1,244 @@
+//! What Docker tells the driver only once: its networks and endpoints.
+//!
+//! The networks are in `STATE_DIR`, because Docker's survive a reboot. The endpoints are in
+//! `RUN_DIR`, like their leases, and their file needs no fsync.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use weft_host::files;
+use weft_proto::api::named_networks::Isolation;
+use weft_proto::attachment::AttachmentKey;
+
+const NETWORKS_FILE: &str = "docker.json";
+const ENDPOINTS_FILE: &str = "docker-endpoints.json";
+/// Prefix of the driver's users of a network, and of the container IDs in its leases.
+pub(crate) const OWNER_PREFIX: &str = "docker-";
+
+/// A Docker network with the driver `weft`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Network {
+    /// `-o name`.
+    pub name: String,
+    pub subnets: Vec<IpNet>,
+    pub isolation: Isolation,
+}
+
+/// Returns the user under which a Docker network keeps its weft network alive.
+pub(crate) fn network_user(network_id: &str) -> String {
+    format!("{OWNER_PREFIX}{}", short_id(network_id))
+}
+
+/// Abbreviates an ID as Docker does.
+pub(crate) fn short_id(id: &str) -> &str {
+    id.get(..12).unwrap_or(id)
+}
+
+/// A container's interface in a network, from its first `RequestAddress` to `DeleteEndpoint`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Endpoint {
+    /// The container ID in the lease. Docker asks for addresses before it names the endpoint or the
+    /// container, so this is random. It is never reused, so a late call cannot free another lease.
+    pub lease_id: String,
+    pub network_id: String,
+    pub mac: [u8; 6],
+    pub addresses: Vec<IpAddr>,
+    /// Docker's ID. Until `CreateEndpoint` sets it, the endpoint is only a reservation.
+    pub id: Option<String>,
+    /// The container's network namespace, between `Join` and `Leave`.
+    pub sandbox: Option<PathBuf>,
+    /// The container's DNS names in this network.
+    pub names: Vec<String>,
+    /// When this run of the driver created or loaded the record.
+    #[serde(skip, default = "Instant::now")]
+    pub since: Instant,
+}
+
+impl Endpoint {
+    pub(crate) fn new(network_id: &str, mac: [u8; 6]) -> Self {
+        Self {
+            lease_id: format!("{OWNER_PREFIX}{:016x}", rand::random::<u64>()),
+            network_id: network_id.to_owned(),
+            mac,
+            addresses: Vec::new(),
+            id: None,
+            sandbox: None,
+            names: Vec::new(),
+            since: Instant::now(),
+        }
+    }
+
+    pub(crate) fn key(&self) -> AttachmentKey {
+        AttachmentKey { container_id: self.lease_id.clone(), ifname: "eth0".to_owned() }
+    }
+
+    pub(crate) fn is_older_than(&self, age: Duration) -> bool {
+        self.since.elapsed() >= age
+    }
+}
+
+/// The networks and endpoints, and their files.
+#[derive(Debug)]
+pub(crate) struct State {
+    networks_path: PathBuf,
+    endpoints_path: PathBuf,
+    /// By Docker's ID. `None` until the first network is created, or if the file was lost.
+    networks: Option<BTreeMap<String, Network>>,
+    /// When a network was last added or removed.
+    pub networks_changed: Option<Instant>,
+    endpoints: Vec<Endpoint>,
+}
+
+impl State {
+    /// Reads the files. A damaged one counts as empty, so that Docker still gets answers.
+    pub(crate) fn load(state_dir: &Path, run_dir: &Path) -> Self {
+        const CONSEQUENCE: &str = "its content will be restored from Docker's API";
+        let networks_path = state_dir.join(NETWORKS_FILE);
+        let endpoints_path = run_dir.join(ENDPOINTS_FILE);
+        Self {
+            networks: files::read_json_or_none(&networks_path, CONSEQUENCE),
+            networks_changed: None,
+            endpoints: files::read_json_or_none(&endpoints_path, CONSEQUENCE).unwrap_or_default(),
+            networks_path,
+            endpoints_path,
+        }
+    }
+
+    /// Returns true if Docker has ever had a weft network on this host.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.networks.is_some()
+    }
+
+    pub(crate) fn networks(&self) -> impl Iterator<Item = (&String, &Network)> {
+        self.networks.iter().flatten()
+    }
+
+    pub(crate) fn network(&self, id: &str) -> Option<&Network> {
+        self.networks.as_ref()?.get(id)
+    }
+
+    /// Adds a network, or changes nothing if it cannot be saved.
+    pub(crate) fn add_network(&mut self, id: &str, network: Network) -> anyhow::Result<()> {
+        let mut networks = self.networks.clone().unwrap_or_default();
+        networks.insert(id.to_owned(), network);
+        write(&self.networks_path, |path| files::replace_json(path, &networks))?;
+        self.networks = Some(networks);
+        self.networks_changed = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Removes a network even if that cannot be saved, because Docker does not ask again.
+    pub(crate) fn remove_network(&mut self, id: &str) -> Option<Network> {
+        let networks = self.networks.as_mut()?;
+        let network = networks.remove(id)?;
+        self.networks_changed = Some(Instant::now());
+        log_failure(write(&self.networks_path, |path| files::replace_json(path, networks)));
+        Some(network)
+    }
+
+    /// Creates the file, so that the driver cleans up after a first network that fails halfway.
+    pub(crate) fn mark_in_use(&mut self) -> anyhow::Result<()> {
+        if self.networks.is_none() {
+            let none = BTreeMap::new();
+            write(&self.networks_path, |path| files::replace_json(path, &none))?;
+            self.networks = Some(none);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn endpoints(&self) -> &[Endpoint] {
+        &self.endpoints
+    }
+
+    pub(crate) fn endpoint(&self, id: &str) -> Option<&Endpoint> {
+        self.endpoints.iter().find(|endpoint| endpoint.id.as_deref() == Some(id))
+    }
+
+    /// Adds an endpoint, or changes nothing if it cannot be saved.
+    pub(crate) fn add_endpoint(&mut self, endpoint: Endpoint) -> anyhow::Result<()> {
+        self.endpoints.push(endpoint);
+        self.save_endpoints().inspect_err(|_| drop(self.endpoints.pop()))
+    }
+
+    /// Changes the endpoint with Docker's ID `id`, and returns the result.
+    pub(crate) fn update_endpoint(
+        &mut self,
+        id: &str,
+        change: impl FnOnce(&mut Endpoint),
+    ) -> Option<Endpoint> {
+        let endpoint = self.endpoints.iter_mut().find(|known| known.id.as_deref() == Some(id))?;
+        change(endpoint);
+        let changed = endpoint.clone();
+        log_failure(self.save_endpoints());
+        Some(changed)
+    }
+
+    /// Removes the first endpoint that matches. The caller must release its lease or add it again.
+    pub(crate) fn take_endpoint(
+        &mut self,
+        matches: impl Fn(&Endpoint) -> bool,
+    ) -> Option<Endpoint> {
+        let endpoint = self.endpoints.remove(self.endpoints.iter().position(matches)?);
+        log_failure(self.save_endpoints());
+        Some(endpoint)
+    }
+
+    fn save_endpoints(&self) -> anyhow::Result<()> {
+        write(&self.endpoints_path, |path| files::replace_volatile_json(path, &self.endpoints))
+    }
+}
+
+fn write(path: &Path, replace: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
+    let written = path.parent().map_or(Ok(()), files::create_private_dir);
+    written.and_then(|()| replace(path)).with_context(|| format!("cannot write {}", path.display()))
+}
+
+fn log_failure(result: anyhow::Result<()>) {
+    if let Err(error) = result {
+        tracing::error!("{error:#}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn network() -> Network {
+        let subnets = vec!["10.40.0.0/24".parse().unwrap()];
+        Network { name: "app".into(), subnets, isolation: Isolation::Isolated }
+    }
+
+    #[test]
+    fn networks_survive_a_reboot_and_endpoints_only_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let load = || State::load(&dir.path().join("state"), &dir.path().join("run"));
+        let mut state = load();
+        assert!(!state.is_in_use() && fs::read_dir(dir.path()).unwrap().next().is_none());
+        state.add_network("n", network()).unwrap();
+        state
+            .add_endpoint(Endpoint { id: Some("e".into()), ..Endpoint::new("n", [2; 6]) })
+            .unwrap();
+        state.update_endpoint("e", |endpoint| endpoint.names = vec!["db".into()]).unwrap();
+        assert_eq!(load().endpoint("e").unwrap().names, ["db"]);
+        fs::remove_dir_all(dir.path().join("run")).unwrap();
+        assert_eq!((load().network("n"), load().endpoints()), (Some(&network()), &[][..]));
+        fs::write(dir.path().join("state").join(NETWORKS_FILE), "{").unwrap();
+        assert!(!load().is_in_use());
+    }
+
+    #[test]
+    fn an_addition_that_cannot_be_saved_changes_nothing() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut state = State::load(file.path(), file.path());
+        assert!(state.add_network("n", network()).is_err() && state.network("n").is_none());
+        assert!(state.add_endpoint(Endpoint::new("n", [2; 6])).is_err());
+        assert!(state.endpoints().is_empty());
+    }
+}
