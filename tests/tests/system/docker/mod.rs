@@ -1,3 +1,4 @@
 //! Docker, podman 5 and Nomad on real container hosts.
 
+mod driver;
 mod hosts;
