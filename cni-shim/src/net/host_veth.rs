@@ -79,6 +79,7 @@ impl HostVeths {
             addresses,
             sources,
             ranges,
+            network: None,
             routes: None,
             host_ports: false,
             alias: alias.to_text().ok_or_else(too_long)?,
