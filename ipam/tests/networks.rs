@@ -144,7 +144,7 @@ fn a_node_leases_from_a_network_only_on_request() {
     let (range, subnet) = (net("10.32.0.0/24"), net("10.32.0.8/29"));
     let mut table = LeaseTable::new(0);
     table.set_blocks_and_subnets(&[range], &[subnet, net("10.32.0.64/31")], &[subnet]);
-    assert_eq!((table.free_count(Family::V4), table.owned_count(Family::V4)), (2, 2));
+    assert_eq!((table.free_count(Family::V4), table.owned_count(Family::V4)), (2, 10));
     let mut allocate = |number, within| table.allocate(&key(number), Family::V4, within, 0);
     assert_eq!(allocate(1, None), Ok(ip("10.32.0.64")));
     assert_eq!(allocate(2, Some(range)), Ok(ip("10.32.0.65")));

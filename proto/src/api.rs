@@ -150,6 +150,13 @@ pub struct LeaseInfo {
     pub names: Vec<String>,
 }
 
+impl LeaseInfo {
+    /// Returns the pod's name, or else the name of the container in a named network.
+    pub fn workload_name(&self) -> Option<&str> {
+        self.pod.as_ref().or(self.names.first()).map(String::as_str)
+    }
+}
+
 /// Body of `POST /v1/gc`, which releases all attachments of one network except those listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRequest {

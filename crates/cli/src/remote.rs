@@ -187,7 +187,7 @@ fn find_pods(client: &Client, text: &str) -> anyhow::Result<Vec<String>> {
 /// Returns true if `name` is the lease's pod name, with or without the namespace, one of its
 /// addresses, or a prefix of its container ID.
 fn matches_name(lease: &LeaseInfo, name: &str) -> bool {
-    let pod = lease.pod.as_deref().unwrap_or_default();
+    let pod = lease.workload_name().unwrap_or_default();
     let short = pod.split_once('/').map(|(_, short)| short);
     lease.key.container_id.starts_with(name)
         || pod == name
@@ -209,7 +209,7 @@ fn lease_table(leases: &[LeaseInfo]) -> String {
             sanitize(id),
             sanitize(ifname),
             addresses.join(","),
-            sanitize(lease.pod.as_deref().unwrap_or("-")),
+            sanitize(lease.workload_name().unwrap_or("-")),
             sanitize(if lease.host_ifname.is_empty() { "-" } else { &lease.host_ifname }),
         ]);
     }

@@ -69,7 +69,11 @@ pub fn trace<'a>(messages: impl Iterator<Item = &'a [u8]>) -> Vec<bool> {
     let device = |index: Option<&[u8]>| index.map(|_| "eth0".to_owned());
     let events: Vec<_> = messages.filter_map(|message| watch::decode(message, device)).collect();
     let [from, to] = [1, 2].map(|last| [10, 32, 0, last].into());
-    let steps = watch::events_to_steps(&events, "tap", Flow { from, to, protocol: 6, port: 80 });
+    let steps = watch::events_to_steps(
+        &events,
+        "tap",
+        Flow { from, to, protocol: 6, port: 80, is_translated: false },
+    );
     steps.iter().map(|step| step.passes).collect()
 }
 

@@ -38,13 +38,16 @@ pub(crate) fn locate(diagnostics: &Diagnostics, name: &str) -> Vec<LocateResult>
     for lease in
         diagnostics.ipam.leases().into_iter().filter(|lease| lease_matches(lease, name, address))
     {
-        let pod = Some(lease.pod.unwrap_or(lease.key.container_id));
-        // If a pod has several interfaces, use the first. The others can be selected by address.
-        if !found.iter().any(|other| other.pod == pod) {
-            found.push(LocateResult {
-                pod,
-                addresses: address.map_or(lease.addresses, |ip| vec![ip]),
-            });
+        let pod = Some(lease.workload_name().unwrap_or(&lease.key.container_id).to_owned());
+        let addresses = address.map_or(lease.addresses, |ip| vec![ip]);
+        match found.iter_mut().find(|other| other.pod == pod) {
+            None => found.push(LocateResult { pod, addresses }),
+            // A container's named networks are equally important.
+            Some(known) if lease.pod.is_none() && !lease.names.is_empty() => {
+                known.addresses.extend(addresses)
+            }
+            // If a pod has several interfaces, use the first. The others can be selected by address.
+            Some(_) => {}
         }
     }
     found
@@ -91,7 +94,7 @@ pub(crate) async fn cluster_ips(
 }
 
 fn lease_matches(lease: &LeaseInfo, name: &str, address: Option<IpAddr>) -> bool {
-    let pod = lease.pod.as_deref().unwrap_or(&lease.key.container_id);
+    let pod = lease.workload_name().unwrap_or(&lease.key.container_id);
     let named = pod == name || pod.split_once('/').is_some_and(|(_, short)| short == name);
     !lease.host_ifname.is_empty()
         && (named || address.is_some_and(|ip| lease.addresses.contains(&ip)))

@@ -15,6 +15,7 @@ use weft_netlink::thread;
 use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
 use weft_proto::id::NodeId;
+use weft_proto::ledger::Isolation;
 use weft_proto::wire::multicast::MulticastUpdate;
 
 use crate::core::Core;
@@ -182,7 +183,13 @@ impl<'a> Engine<'a> {
 }
 
 fn local_pods(shared: &Shared) -> Vec<LocalPod> {
+    let ledger = shared.consensus.ledger();
     let to_pod = |lease: &LeaseInfo| {
+        // A multicast domain would connect an isolated network with other networks.
+        let network = lease.addresses.first().and_then(|address| ledger.network_of(*address));
+        if network.is_some_and(|(_, network)| network.isolation != Isolation::None) {
+            return None;
+        }
         let (namespace, name) = lease
             .pod
             .as_deref()

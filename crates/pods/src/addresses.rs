@@ -31,9 +31,10 @@ fn family_status(
     let clamp = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
     let usable =
         ranges.iter().filter(|range| Family::of_net(range) == family).map(weft_ipam::usable_count);
+    let usable = usable.fold(0, u128::saturating_add);
     let (unowned, quarantined) = count_unowned(ledger, family, now_ms());
     FamilyStatus {
-        usable: clamp(usable.fold(0, u128::saturating_add)),
+        usable: clamp(usable.saturating_sub(ledger.unowned_in_networks(family))),
         owned: match family {
             Family::V4 => stats.owned4,
             Family::V6 => stats.owned6,

@@ -118,7 +118,7 @@ impl LeaseTable {
     }
 
     /// Like [`Self::set_blocks`], with the subnets of the named networks. Their addresses are
-    /// leased only on request, and do not count as free or owned.
+    /// leased only on request, and do not count as free.
     pub fn set_blocks_and_subnets(
         &mut self,
         ranges: &[IpNet],
@@ -336,8 +336,8 @@ impl LeaseTable {
     /// Returns the number of usable addresses in this node's blocks, whether free, leased or
     /// withheld.
     pub fn owned_count(&self, family: Family) -> u64 {
-        let own = self.default_blocks(family);
-        saturating_u64(own.map(|span| usable_in_span(&self.ranges, span)).sum())
+        let own = self.blocks.iter().filter(|span| span.family == family);
+        saturating_u64(own.map(|span| usable_in_span(&self.ranges, *span)).sum())
     }
 
     /// Returns this node's blocks of a family that are outside all named networks.

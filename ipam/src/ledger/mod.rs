@@ -224,11 +224,9 @@ impl Ledger {
     pub fn unowned(&self, family: Family) -> u128 {
         let all: u128 =
             self.ranges.iter().map(Span::of).filter(|s| s.family == family).map(Span::size).sum();
-        let blocks = self.space.iter().map(|(span, _)| span);
-        let blocks = blocks.filter(|span| self.space.subnet_around(*span).is_none());
-        let taken = blocks.chain(self.space.subnets());
-        let held: u128 = taken.filter(|span| span.family == family).map(Span::size).sum();
-        all.saturating_sub(held)
+        let held: u128 =
+            self.space.iter().map(|(s, _)| s).filter(|s| s.family == family).map(Span::size).sum();
+        all.saturating_sub(held).saturating_sub(self.unowned_in_networks(family))
     }
 
     /// Returns true if `node` could acquire addresses of a family. Unowned addresses that are

@@ -88,6 +88,16 @@ impl Ledger {
         self.space.subnets().map(Span::net)
     }
 
+    /// Returns the number of addresses of a family that are in named networks, and neither owned
+    /// nor quarantined. Ordinary pods cannot get them.
+    pub fn unowned_in_networks(&self, family: Family) -> u128 {
+        let unowned = |subnet: Span| {
+            let held: u128 = self.space.overlapping(subnet).map(|(block, _)| block.size()).sum();
+            subnet.size().saturating_sub(held)
+        };
+        self.space.subnets().filter(|subnet| subnet.family == family).map(unowned).sum()
+    }
+
     /// Returns the last subnet of this size that a new network could use. Nodes acquire blocks from
     /// the start of a free prefix, so its end is the least likely to be taken soon.
     pub fn free_subnet(&self, family: Family, host_bits: u8) -> Option<IpNet> {

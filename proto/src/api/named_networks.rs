@@ -83,7 +83,8 @@ pub struct NetworkRequest {
     /// MAC address of the container's interface. The default is derived from its first address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
-    /// The DNS names under which the other containers in the network find this one.
+    /// The DNS names under which the other containers in the network find this one. The first is
+    /// the container's own name, which commands show.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
 }

@@ -3,7 +3,7 @@
 mod inbound;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -91,14 +91,12 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
     let mut from = resolver::resolve(client, &args.from, namespace, Role::Source)?;
     let role = Role::Destination(from.pod.as_deref());
     let mut to = resolver::resolve(client, &args.to, namespace, role)?;
-    let pairs =
-        from.addresses.iter().flat_map(|from| to.addresses.iter().map(move |to| (*from, *to)));
-    let pair = pairs.into_iter().find(|(from, to)| from.is_ipv4() == to.is_ipv4());
+    let pair = closest_pair(&from.addresses, &to.addresses);
     let pair =
         pair.with_context(|| format!("{from} and {to} have no addresses of the same family"))?;
     (from.addresses, to.addresses) = (vec![pair.0], vec![pair.1]);
     let ((protocol, number), port) = (args.port.protocol.unwrap_or(TCP), args.port.number);
-    let flow = Flow { from: pair.0, to: pair.1, protocol: number, port };
+    let flow = Flow { from: pair.0, to: pair.1, protocol: number, port, is_translated: false };
     let protocol = protocol.to_uppercase();
     let route = match from.node.clone() {
         Some(node) => trace_from_node(client, node, &to, flow, &protocol, args.watch)?,
@@ -136,6 +134,20 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
     };
     Printer::default().print_verdicts(&text)?;
     Ok(ExitCode::from(code))
+}
+
+/// Selects a source and a destination address of the first family that both have. A container in
+/// several networks uses the one that it shares with its peer, so the longest common prefix wins.
+fn closest_pair(from: &[IpAddr], to: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
+    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
+    let pairs = pairs.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());
+    let is_ipv4 = pairs.clone().next()?.0.is_ipv4();
+    let bits = |address: IpAddr| match address {
+        IpAddr::V4(address) => u128::from(address.to_bits()),
+        IpAddr::V6(address) => address.to_bits(),
+    };
+    let of_family = pairs.filter(|(from, _)| from.is_ipv4() == is_ipv4);
+    of_family.min_by_key(|(from, to)| (bits(*from) ^ bits(*to)).checked_ilog2())
 }
 
 fn trace_from_node(
@@ -310,7 +322,8 @@ impl Tracer<'_> {
     }
 
     fn trace_to(&mut self, to: SocketAddr) -> anyhow::Result<Route> {
-        let flow = Flow { to: to.ip(), port: to.port(), ..self.flow };
+        let is_translated = to != SocketAddr::new(self.flow.to, self.flow.port);
+        let flow = Flow { to: to.ip(), port: to.port(), is_translated, ..self.flow };
         let mut route = trace_hops(self.client, self.node.clone(), flow)?;
         self.add_path(&mut route)?;
         Ok(route)

@@ -49,9 +49,9 @@ pub(crate) fn fill_pod_names(flows: &mut [Flow], pods: &Pods) {
     }
 }
 
-/// Returns the lease's pod name, or else its container ID, shortened as runtimes do.
+/// Returns the lease's pod or container name, or else its container ID, shortened as runtimes do.
 pub(crate) fn display_name(lease: &LeaseInfo) -> String {
     let id = lease.key.container_id.as_str();
     let short = id.get(..12).filter(|_| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
-    lease.pod.as_deref().or(short).unwrap_or(id).to_owned()
+    lease.workload_name().or(short).unwrap_or(id).to_owned()
 }

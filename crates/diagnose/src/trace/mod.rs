@@ -1,6 +1,7 @@
 //! `agent trace`, on each node along the path: predicts what the node's kernel and network policies
 //! would do with a packet.
 
+mod isolation;
 mod multicast;
 pub(crate) mod watch;
 
@@ -40,12 +41,15 @@ pub struct Flow {
     pub protocol: u8,
     /// The destination port.
     pub port: u16,
+    /// Whether the destination is the result of DNAT on the first node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_translated: bool,
 }
 
 /// One processing step of the packet, or one measurement.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Step {
-    /// `device`, `policy`, `route`, `path`, `port`, `service`, `egress`, `group` or `seen`. For an
+    /// `device`, `network`, `policy`, `route`, `path`, `port`, `service`, `egress`, `group` or `seen`. For an
     /// outside client also `arrive`, `ranges`, `forward` or `reply`.
     pub step: String,
     /// False if the step blocks the packet.
@@ -233,6 +237,14 @@ pub(crate) async fn trace_hop(diagnostics: &Diagnostics, flow: Flow) -> Result<H
     }
     hop.steps.push(route_step("", flow.to, &kernel.route));
     let Ok(lookup) = &kernel.route else { return Ok(hop) };
+    if !is_own && !lookup.is_local {
+        let is_local = [kernel.from.is_some(), kernel.to.is_some()];
+        hop.steps.extend(isolation::isolation_step(
+            &diagnostics.consensus.ledger(),
+            flow,
+            is_local,
+        ));
+    }
     if let Some(link) = &kernel.to {
         if lookup.device != link.name {
             let message = format!(

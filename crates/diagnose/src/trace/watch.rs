@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn a_packet_lost_between_chains_does_not_pass() {
         let address = IpAddr::from([10, 32, 0, 2]);
-        let flow = Flow { from: address, to: address, protocol: 6, port: 80 };
+        let flow = Flow { from: address, to: address, protocol: 6, port: 80, is_translated: false };
         let event =
             |table: &str| Event { table: table.into(), verdict: "accept", ..Event::default() };
         let mut events = vec![event("inet tap"), event("inet weft")];

@@ -9,10 +9,11 @@ use weft_proto::api::{Health, Reason};
 use weft_tests::apiserver::objects;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition};
 use weft_tests::policy_lab::PolicyLab;
-use weft_tests::{Result, wait_until};
+use weft_tests::{Cluster, Result, wait_until};
 
 use super::sockets::{DUAL_STACK, GROUPS, GroupSocket};
 use crate::diagnose::wait_for_output;
+use crate::networks::{self, Container};
 
 /// Starts a cluster with these pods, each given by its namespace, name and node.
 fn start(pods: &[(&str, &str, usize)]) -> Result<(PolicyLab, Vec<Netns>)> {
@@ -27,6 +28,19 @@ fn start(pods: &[(&str, &str, usize)]) -> Result<(PolicyLab, Vec<Netns>)> {
 
 fn join(pods: &[Netns], group: &str) -> Result<Vec<GroupSocket>> {
     pods.iter().map(|it| GroupSocket::join(it, group)).collect()
+}
+
+#[test]
+fn groups_do_not_cross_into_an_isolated_network() -> Result {
+    let cluster = Cluster::builder().nodes(1).env("MULTICAST", "cluster").start()?;
+    networks::create(cluster.node(1), "app --subnet 10.47.1.0/24")?;
+    let container = Container::start(cluster.node(1), &json!({"name": "app"}))?;
+    let pods = cluster.add_pods_on(&[1, 1])?;
+    let all = join(&[container.netns, pods[0].netns(), pods[1].netns()], GROUPS[0])?;
+    all[1].wait_reaches(&all[2..])?;
+    all[0].send(100)?;
+    all[1].deliver(&all[2..], 5, 100)?;
+    all.iter().try_for_each(GroupSocket::ensure_silent)
 }
 
 #[test]

@@ -99,6 +99,37 @@ fn networks_are_isolated_from_each_other_and_from_pods() -> Result {
 }
 
 #[test]
+fn commands_know_containers_by_name_and_explain_isolation() -> Result {
+    let cluster = Cluster::builder().nodes(2).range(RANGES).start()?;
+    let (first, second) = (cluster.node(1), cluster.node(2));
+    for node in cluster.nodes() {
+        create(node, APP)?;
+        create(node, INTERNAL)?;
+    }
+    let start = |node, network: &str, name: &str| {
+        Container::start(node, &json!({"name": network, "names": [name]}))
+    };
+    let (_proxy, _api) = (start(first, "app", "proxy")?, start(first, "app", "api")?);
+    let (api, database) = (start(first, "back", "api")?, start(second, "back", "db")?);
+    let (pod, address) = (second.add_pod()?, database.attachment.addresses[0]);
+    wait_reach(&api.netns, address)?;
+    let _stream = SteadyStream::start_in(&api.netns, &database.netns, (address, 5432).into())?;
+    let (from_pod, to_outside) = (pod.address(), second.plan.address);
+    for (line, code, expected) in [
+        ("ps proxy", 0, &["proxy"][..]),
+        ("flows", 0, &["api", "db"]),
+        ("trace api db 53/udp", 0, &["both are in the network back", "PASSES"]),
+        ("trace proxy db 53/udp", 1, &["STOPPED at n1", "isolated network app"]),
+        (&format!("trace {from_pod} proxy 53/udp"), 1, &["STOPPED at n1", "isolated network app"]),
+        (&format!("trace proxy {to_outside} 53/udp"), 0, &["PASSES"]),
+        ("test", 0, &[]),
+    ] {
+        wait_for_output(first, line, code, expected)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn containers_take_the_fast_path_and_outlive_the_lease_journal() -> Result {
     let mut cluster = Cluster::builder().nodes(2).range(RANGES).start()?;
     let mut containers = Vec::new();

@@ -20,7 +20,7 @@ use weft_tests::{Node, Result, WAIT_TIMEOUT, wait_until};
 use crate::diagnose::wait_for_output;
 
 /// Creates a network on a node with `agent network create`.
-fn create(node: &Node, arguments: &str) -> Result {
+pub(crate) fn create(node: &Node, arguments: &str) -> Result {
     wait_for_output(node, &format!("network create {arguments}"), 0, &["uses the network"])
         .map(drop)
 }
@@ -54,14 +54,14 @@ fn wait_reach(netns: &Netns, address: IpAddr) -> Result {
 }
 
 /// A network namespace whose interface has NOARP, like its host-side veth.
-struct Container {
-    netns: Netns,
+pub(crate) struct Container {
+    pub netns: Netns,
     attachment: Attachment,
 }
 
 impl Container {
     /// Attaches a new container. Unlike Docker, it routes everything through this interface.
-    fn start(node: &Node, network: &Value) -> Result<Self> {
+    pub(crate) fn start(node: &Node, network: &Value) -> Result<Self> {
         let plan = node.sandbox()?;
         let attachment = lease(node, &plan.container_id, network)?;
         let Attachment { key, host_ifname: veth, mac, mtu, addresses, .. } = attachment.clone();

@@ -55,7 +55,13 @@ fn trace_leg(
             ..Route::default()
         });
     };
-    let translated = Flow { from: leg.source, to: endpoint.ip(), port: endpoint.port(), ..flow };
+    let translated = Flow {
+        from: leg.source,
+        to: endpoint.ip(),
+        port: endpoint.port(),
+        is_translated: true,
+        ..flow
+    };
     let mut route = trace_hops(client, node.clone(), translated)?;
     if let Some((_, steps)) = route.stages.last_mut() {
         let (sender, address) = (leg.replying_node(), flow.to);
