@@ -15,7 +15,6 @@ use weft_netlink::thread;
 use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
 use weft_proto::id::NodeId;
-use weft_proto::ledger::Isolation;
 use weft_proto::wire::multicast::MulticastUpdate;
 
 use crate::core::Core;
@@ -186,8 +185,7 @@ fn local_pods(shared: &Shared) -> Vec<LocalPod> {
     let ledger = shared.consensus.ledger();
     let to_pod = |lease: &LeaseInfo| {
         // A multicast domain would connect an isolated network with other networks.
-        let network = lease.addresses.first().and_then(|address| ledger.network_of(*address));
-        if network.is_some_and(|(_, network)| network.isolation != Isolation::None) {
+        if lease.addresses.iter().any(|address| ledger.isolated_network_of(*address).is_some()) {
             return None;
         }
         let (namespace, name) = lease

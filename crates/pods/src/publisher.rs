@@ -123,12 +123,13 @@ impl IntentPublisher {
     /// Returns true if a lease is in an isolated network whose subnet is not in `published`.
     fn lacks_isolation(&self, lease: &LeaseInfo, published: &[IsolatedSubnet]) -> bool {
         let ledger = self.consensus.ledger();
-        let mut networks = lease.addresses.iter().filter_map(|address| ledger.network_of(*address));
+        let mut networks =
+            lease.addresses.iter().filter_map(|address| ledger.isolated_network_of(*address));
         networks.any(|(_, network)| {
             let is_internal = network.isolation == Isolation::Internal;
             let is_published =
                 |&subnet| published.contains(&IsolatedSubnet { subnet, is_internal });
-            network.isolation != Isolation::None && !network.subnets.iter().all(is_published)
+            !network.subnets.iter().all(is_published)
         })
     }
 

@@ -83,6 +83,11 @@ impl Ledger {
         self.networks().find(|(_, network)| network.contains(address))
     }
 
+    /// Like [`Self::network_of`], but ignores the networks that only reserve addresses.
+    pub fn isolated_network_of(&self, address: IpAddr) -> Option<(&str, &Network)> {
+        self.network_of(address).filter(|(_, network)| network.isolation != Isolation::None)
+    }
+
     /// Returns the subnets of all named networks, sorted.
     pub fn network_subnets(&self) -> impl Iterator<Item = IpNet> + '_ {
         self.space.subnets().map(Span::net)

@@ -1,4 +1,4 @@
-//! Replaces the names of nodes, hosts, namespaces, pods and policies with pseudonyms. A name gets
+//! Replaces the names of nodes, hosts, namespaces, pods, containers and policies with pseudonyms. A name gets
 //! the same pseudonym throughout one archive.
 //!
 //! Current names are learned from the nodes' responses. Logs also contain names of deleted objects,
@@ -48,7 +48,7 @@ impl Pseudonyms {
             Value::Object(map) => map.iter().for_each(|(key, value)| self.walk(key, value)),
             Value::Array(list) => list.iter().for_each(|value| self.walk(key, value)),
             Value::String(text)
-                if ["name", "namespace", "pod", "targets", "server"].contains(&key) =>
+                if ["name", "names", "namespace", "pod", "targets", "server"].contains(&key) =>
             {
                 let words = text.split(|c| !is_name_char(c));
                 let names = words.filter(|word| has_letter(word) && !word.starts_with("http"));

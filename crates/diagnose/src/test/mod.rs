@@ -152,9 +152,10 @@ pub(crate) async fn begin(diagnostics: &Diagnostics, run: u64) -> Result<Partici
     let isolated = policy_pods.filter(|pod| pod.ingress.isolated || pod.ingress.restricted);
     let isolated: Vec<IpAddr> = isolated.flat_map(|pod| pod.addresses.iter().copied()).collect();
     let mut pods = diagnostics.ipam.leases();
-    pods.retain(|pod| {
-        !pod.host_ifname.is_empty() && !pod.addresses.iter().any(|ip| isolated.contains(ip))
-    });
+    let ledger = diagnostics.consensus.ledger();
+    let is_isolated =
+        |ip: &IpAddr| isolated.contains(ip) || ledger.isolated_network_of(*ip).is_some();
+    pods.retain(|pod| !pod.host_ifname.is_empty() && !pod.addresses.iter().any(is_isolated));
     // The oldest pods are the least likely to exit during the test or to have no interface yet.
     pods.sort_unstable_by_key(|pod| pod.since_ms);
     let pods: Vec<Vec<IpAddr>> =

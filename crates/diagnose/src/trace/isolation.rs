@@ -12,11 +12,6 @@ pub(super) fn isolation_step(
     flow: Flow,
     [is_source_local, is_destination_local]: [bool; 2],
 ) -> Option<Step> {
-    let network_of = |address, is_local: bool| {
-        ledger
-            .network_of(address)
-            .filter(|(_, network)| is_local && network.isolation != Isolation::None)
-    };
     let ends = [(flow.from, is_source_local, flow.to), (flow.to, is_destination_local, flow.from)];
     let in_pod_cidr = |address| ledger.ranges().iter().any(|range| range.contains(&address));
     // Only the first node knows that the connection was made to a Service or a published port.
@@ -24,7 +19,9 @@ pub(super) fn isolation_step(
     let is_exempt = !in_pod_cidr(flow.to) || (flow.is_translated && is_first_node);
     let mut step = None;
     for (address, is_local, other) in ends {
-        let Some((name, network)) = network_of(address, is_local) else { continue };
+        let Some((name, network)) = ledger.isolated_network_of(address).filter(|_| is_local) else {
+            continue;
+        };
         if network.contains(other) {
             step = Some(Step::new("network", true, format!("both are in the network {name}")));
         } else if network.isolation == Isolation::Internal || !is_exempt {

@@ -32,7 +32,7 @@ fn join(pods: &[Netns], group: &str) -> Result<Vec<GroupSocket>> {
 
 #[test]
 fn groups_do_not_cross_into_an_isolated_network() -> Result {
-    let cluster = Cluster::builder().nodes(1).env("MULTICAST", "cluster").start()?;
+    let cluster = Cluster::builder().nodes(1).env("MULTICAST", "all").start()?;
     networks::create(cluster.node(1), "app --subnet 10.47.1.0/24")?;
     let container = Container::start(cluster.node(1), &json!({"name": "app"}))?;
     let pods = cluster.add_pods_on(&[1, 1])?;
