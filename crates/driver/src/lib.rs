@@ -14,6 +14,7 @@ mod networks;
 mod options;
 mod outage;
 mod plugin;
+mod podman;
 mod protocol;
 mod reconcile;
 mod socket;
@@ -74,7 +75,8 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         Resolver::start(options.run_dir.join(SOCKET_FILE)).context("cannot start the resolver")?;
     let driver = Arc::new(Driver::open(&options, resolver.clone())?);
     driver.resume_resolvers().await;
-    let router = plugin::router(Arc::clone(&driver));
+    let podman_routes = podman::router(resolver, &options.run_dir).await;
+    let router = plugin::router(Arc::clone(&driver)).merge(podman_routes);
     tokio::spawn(reconcile::run(Arc::clone(&driver)));
     tokio::spawn(engine::run(driver, options.docker_host));
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "the driver is ready");

@@ -1,0 +1,110 @@
+//! The routes with which the netavark plugin gives podman's containers the resolver. The plugin exits
+//! after each call, so the driver keeps their endpoints.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{self, State};
+use axum::http::StatusCode;
+use axum::routing::put;
+use tokio::sync::Mutex;
+use weft_host::files;
+use weft_resolver::{Endpoint, Resolver, check_endpoint};
+
+/// Name of the file in `RUN_DIR`. Like the namespaces, it does not survive a reboot.
+const FILE: &str = "podman-resolvers.json";
+const MAX_ID_LEN: usize = 128;
+const MAX_ENDPOINTS: usize = 4096;
+
+type Endpoints = BTreeMap<String, Endpoint>;
+type Reply = Result<StatusCode, (StatusCode, String)>;
+
+struct Registry {
+    resolver: Resolver,
+    path: PathBuf,
+    /// Held until the resolver has a change, so that it gets them in the same order as the file.
+    endpoints: Mutex<Endpoints>,
+}
+
+/// Resumes the endpoints of the driver's previous run, and returns the routes.
+pub(crate) async fn router(resolver: Resolver, run_dir: &Path) -> Router {
+    let path = run_dir.join(FILE);
+    let consequence = "running podman containers cannot resolve the names of others";
+    let mut endpoints: Endpoints = files::read_json_or_none(&path, consequence).unwrap_or_default();
+    endpoints.retain(|_, endpoint| endpoint.netns.exists());
+    for (id, endpoint) in &endpoints {
+        // The resolver reports and retries its failures.
+        let _ = resolver.attach(&resolver_id(id), endpoint.clone()).await;
+    }
+    let registry = Arc::new(Registry { resolver, path, endpoints: Mutex::new(endpoints) });
+    Router::new().route("/v1/resolver/{id}", put(attach).delete(detach)).with_state(registry)
+}
+
+/// Keeps these IDs apart from those of Docker's endpoints.
+fn resolver_id(id: &str) -> String {
+    format!("podman/{id}")
+}
+
+async fn attach(
+    State(registry): State<Arc<Registry>>,
+    extract::Path(id): extract::Path<String>,
+    body: Bytes,
+) -> Reply {
+    let endpoint = parse_endpoint(&id, &body)
+        .map_err(|error| (StatusCode::BAD_REQUEST, format!("invalid request: {error:#}")))?;
+    apply(registry, id, Some(endpoint)).await
+}
+
+async fn detach(
+    State(registry): State<Arc<Registry>>,
+    extract::Path(id): extract::Path<String>,
+) -> Reply {
+    apply(registry, id, None).await
+}
+
+fn parse_endpoint(id: &str, body: &[u8]) -> anyhow::Result<Endpoint> {
+    anyhow::ensure!(id.len() <= MAX_ID_LEN, "the ID is longer than {MAX_ID_LEN} bytes");
+    let endpoint: Endpoint = serde_json::from_slice(body)?;
+    check_endpoint(&endpoint)?;
+    anyhow::ensure!(endpoint.netns.exists(), "netns: {} does not exist", endpoint.netns.display());
+    Ok(endpoint)
+}
+
+/// Completes the change even if the plugin has stopped waiting.
+async fn apply(registry: Arc<Registry>, id: String, endpoint: Option<Endpoint>) -> Reply {
+    let task = tokio::spawn(async move { registry.set(id, endpoint).await });
+    match task.await.map_err(anyhow::Error::from).flatten() {
+        Ok(()) => Ok(StatusCode::NO_CONTENT),
+        Err(error) => Err((StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}"))),
+    }
+}
+
+impl Registry {
+    /// Sets or removes an endpoint, and removes those whose namespace is gone.
+    async fn set(&self, id: String, endpoint: Option<Endpoint>) -> anyhow::Result<()> {
+        let mut endpoints = self.endpoints.lock().await;
+        let mut wanted = endpoints.clone();
+        wanted.retain(|other, known| *other != id && known.netns.exists());
+        wanted.extend(endpoint.clone().map(|endpoint| (id.clone(), endpoint)));
+        anyhow::ensure!(wanted.len() <= MAX_ENDPOINTS, "the limit is {MAX_ENDPOINTS} endpoints");
+        self.save(&wanted)?;
+        let previous = std::mem::replace(&mut *endpoints, wanted);
+        for removed in previous.keys().filter(|other| !endpoints.contains_key(*other)) {
+            self.resolver.detach(&resolver_id(removed)).await;
+        }
+        let Some(endpoint) = endpoint else { return Ok(()) };
+        self.resolver.attach(&resolver_id(&id), endpoint).await
+    }
+
+    fn save(&self, endpoints: &Endpoints) -> anyhow::Result<()> {
+        let result = match endpoints.is_empty() {
+            true if self.path.exists() => files::remove(&self.path),
+            true => Ok(()),
+            false => files::replace_volatile_json(&self.path, endpoints),
+        };
+        result.map_err(|error| anyhow::anyhow!("cannot write {}: {error}", self.path.display()))
+    }
+}
