@@ -18,6 +18,8 @@ use super::Lines;
 pub(crate) struct Link {
     pub(crate) name: String,
     pub(crate) is_up: bool,
+    /// True for the host-side veth of a Docker container.
+    pub(crate) no_arp: bool,
     kind: String,
     mtu: u32,
     alias: String,
@@ -46,10 +48,10 @@ impl fmt::Display for Link {
 }
 
 pub(crate) fn parse_link(payload: &[u8]) -> Option<(u32, Link)> {
-    let route::Link { index, name, up, carrier, mut kind, mtu, alias, counters, .. } =
+    let route::Link { index, name, up, carrier, no_arp, mut kind, mtu, alias, counters, .. } =
         route::Link::parse(payload)?;
     kind.extend((!kind.is_empty()).then_some(' '));
-    Some((index, Link { name, is_up: up && carrier, kind, mtu, alias, counters }))
+    Some((index, Link { name, is_up: up && carrier, no_arp, kind, mtu, alias, counters }))
 }
 
 /// Appends ` word value`, if there is a value.

@@ -198,7 +198,7 @@ async fn policy_step(diagnostics: &Diagnostics, flow: Flow, direction: &str) -> 
 
 /// Tests the destination port by connecting from the pod's own node, which network policy always
 /// allows.
-async fn port_step(diagnostics: &Diagnostics, flow: Flow) -> Step {
+async fn port_step(diagnostics: &Diagnostics, flow: Flow, link: &Link) -> Step {
     let to = SocketAddr::new(flow.to, flow.port);
     let outcome =
         connect::try_tcp(&diagnostics.ipam.own_addresses(), to, connect::CONNECT_TIMEOUT).await;
@@ -210,6 +210,11 @@ async fn port_step(diagnostics: &Diagnostics, flow: Flow) -> Step {
             format!(
                 "nothing listens at {to}: check the port, and that the server is not bound to loopback"
             )
+        }
+        // Docker's containers reply to their node through docker_gwbridge, if they have it.
+        _ if link.no_arp => {
+            let why = "Docker's container may have no route to it, as in an internal network";
+            return Step::unknown("port", format!("{to} does not answer its own node: {why}"));
         }
         _ => format!("{to} does not answer its own node: {outcome}"),
     };
@@ -255,7 +260,7 @@ pub(crate) async fn trace_hop(diagnostics: &Diagnostics, flow: Flow) -> Result<H
         }
         hop.steps.extend([policy_step(diagnostics, flow, "ingress").await, device_step(link)]);
         if flow.protocol == 6 {
-            hop.steps.push(port_step(diagnostics, flow).await);
+            hop.steps.push(port_step(diagnostics, flow, link).await);
         }
         hop.steps.extend(
             kernel.reply_route.iter().map(|back| route_step(REPLY_ROUTE_PREFIX, flow.from, back)),
