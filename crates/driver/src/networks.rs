@@ -49,11 +49,10 @@ impl Driver {
         }
         // The agent refuses to create a network without subnets, and names a free one.
         let network = Network { subnets: Vec::new(), ..network };
-        let hint = match self.join_network(id, &network, LOCAL_TIMEOUT).await {
-            Err(AgentError::NotFound(why) | AgentError::Rejected(why)) => format!(" ({why})"),
-            _ => String::new(),
-        };
-        anyhow!("add --subnet with a part of the pod CIDR, the same on every host{hint}")
+        match self.join_network(id, &network, LOCAL_TIMEOUT).await {
+            Err(AgentError::NotFound(why)) => anyhow!("add --subnet: {why}"),
+            _ => anyhow!("add --subnet with an unused part of the pod CIDR"),
+        }
     }
 
     /// Forgets a network. Docker ignores errors here, so whatever the agent cannot do now is left

@@ -103,16 +103,36 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
     serde_json::from_slice(body).context("cannot parse Docker's request")
 }
 
-/// Answers `RequestPool`, which does not say which network driver will use the pool.
+/// Answers `RequestPool`, which does not say which network driver will use the pool. No other
+/// driver may get the subnet: a bridge would take over its routes.
 ///
-/// Docker 28 requests a gateway only for the other drivers, and gets an error. Earlier versions
-/// request one unless the pool has one, so it gets the unspecified address with a prefix length of
-/// 0. That overlaps every network, so the bridge driver refuses it instead of routing the subnet.
+/// Docker 28 requests a gateway only for other drivers, and that request fails. Earlier versions get
+/// the pool `0.0.0.0/0`, which their own drivers refuse, with the subnet in place of its gateway.
 fn pool_reply(request: &RequestPool, engine_checks_gateway: bool) -> anyhow::Result<Value> {
-    let pool = validate::pool(request)?;
-    let mut reply = json!({"PoolID": pool, "Pool": pool, "Data": {}});
-    if !engine_checks_gateway {
-        reply["Data"][GATEWAY_KEY] = json!(if request.v6 { "::/0" } else { "0.0.0.0/0" });
+    let subnet = validate::pool(request)?;
+    if engine_checks_gateway {
+        return Ok(json!({"PoolID": subnet, "Pool": subnet}));
     }
-    Ok(reply)
+    let everything = if request.v6 { "::/0" } else { "0.0.0.0/0" };
+    Ok(json!({"PoolID": subnet, "Pool": everything, "Data": {GATEWAY_KEY: subnet}}))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::PoolData;
+
+    #[test]
+    fn the_subnet_of_a_pool_returns_in_create_network() {
+        for (subnet, v6) in [("10.40.0.0/24", false), ("fd00::/64", true)] {
+            for checks_gateway in [false, true] {
+                let request = RequestPool { pool: subnet.into(), v6, ..Default::default() };
+                let reply = pool_reply(&request, checks_gateway).unwrap();
+                assert_eq!(reply["Pool"] == subnet, checks_gateway);
+                let data = json!({"Pool": reply["Pool"], "Gateway": reply["Data"][GATEWAY_KEY]});
+                let data: PoolData = serde_json::from_value(data).unwrap();
+                assert_eq!(data.subnet().to_string(), subnet);
+            }
+        }
+    }
 }

@@ -77,7 +77,16 @@ pub(crate) struct NetworkOptions {
 pub(crate) struct PoolData {
     #[serde(default)]
     pub address_space: String,
-    pub pool: IpNet,
+    pool: IpNet,
+    #[serde(default)]
+    gateway: Option<IpNet>,
+}
+
+impl PoolData {
+    /// Returns the subnet, which the reply to `RequestPool` may have passed as the gateway.
+    pub(crate) fn subnet(&self) -> IpNet {
+        self.gateway.filter(|_| self.pool.prefix_len() == 0).unwrap_or(self.pool)
+    }
 }
 
 #[derive(Debug, Deserialize)]

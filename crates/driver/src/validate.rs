@@ -11,7 +11,7 @@ use weft_proto::names::parse_mac;
 
 use crate::protocol::{
     AddressRequest, CreateNetwork, DOCKER_OPTION_PREFIX, DRIVER_NAME, EndpointRequest, GATEWAY_KEY,
-    MAC_OPTION, RequestPool,
+    MAC_OPTION, PoolData, RequestPool,
 };
 use crate::state::Network;
 
@@ -65,7 +65,7 @@ pub(crate) fn network(request: &CreateNetwork) -> anyhow::Result<Network> {
         request.ipv4.len() <= 1 && request.ipv6.len() <= 1,
         "a network can have only one --subnet per address family"
     );
-    let subnets = pools().map(|data| data.pool).collect();
+    let subnets = pools().map(PoolData::subnet).collect();
     network_with_options(subnets, &request.options.generic, request.options.internal)
 }
 
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_network_needs_the_ipam_driver_and_a_name() {
-        let data = |space, pool| json!({"AddressSpace": space, "Pool": pool, "Gateway": "<nil>"});
+        let data = |space, pool| json!({"AddressSpace": space, "Pool": pool});
         let good = json!({
             "NetworkID": "a".repeat(64),
             "Options": {

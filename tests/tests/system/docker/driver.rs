@@ -1,11 +1,11 @@
 //! Tests of the network and IPAM driver, through Docker's own commands.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 
 use anyhow::{Context, bail, ensure};
 use weft_proto::api::{LeaseInfo, NetworkInfo};
-use weft_tests::engines::{DOCKERD, DRIVER, Docker, Host, IMAGE};
+use weft_tests::engines::{DOCKERD, DRIVER, Docker, Host, IMAGE, SiteDns};
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 use crate::fast_path::wait_programs;
@@ -81,6 +81,7 @@ fn expect_fast_path(node: &Node, host: &Host, client: &str, to: SocketAddr) -> R
 #[test]
 fn a_compose_application_spans_two_hosts() -> Result {
     let cluster = Cluster::builder().nodes(2).start()?;
+    let _site_dns = SiteDns::start(&cluster)?;
     let [one, two] = Host::start_all(&cluster)?;
     for (host, services) in [(&one, "api"), (&two, "proxy db")] {
         // dockerd sets this policy if it starts before the agent.
@@ -107,8 +108,12 @@ fn a_compose_application_spans_two_hosts() -> Result {
     let stream = expect_fast_path(cluster.node(1), &one, "shop-api-1", SocketAddr::new(db, 7))?;
     let flows = one.sh("/usr/lib/weft/agent flows -o json")?;
     ensure!(flows.contains(&db.to_string()), "{flows}");
-    one.sh(&format!("/usr/lib/weft/agent trace {} {db} 80", stream.local_addr()?.ip()))?;
     drop(stream);
+    let trace = |from: IpAddr| two.sh(&format!("/usr/lib/weft/agent trace {from} {db} 80 || true"));
+    let within = trace(one.address("shop-api-1", "shop_back")?)?;
+    ensure!(within.contains("both are in the network") && !within.contains("STOP"), "{within}");
+    let across = trace(two.address("shop-proxy-1", "shop_front")?)?;
+    ensure!(across.contains("STOP") && across.contains("isolated network"), "{across}");
 
     // A fixed address exists once, and moves between the hosts.
     let fixed = ["--network", "shop_front", "--ip", "10.46.0.99"];
@@ -146,12 +151,17 @@ fn mistakes_change_nothing_and_ipv6_works() -> Result {
     one.create_network("app", "10.46.0.0/24", &ipv6)?;
     wait_until("the network on n2", WAIT_TIMEOUT, || Ok(networks(cluster.node(2))?.len() == 1))?;
 
-    let state = || Ok::<_, anyhow::Error>((networks(cluster.node(2))?, two.sh("ip -4 route")?));
+    let state = || {
+        Ok::<_, anyhow::Error>((
+            networks(cluster.node(2))?,
+            two.sh("ip -4 route; ls /sys/class/net")?,
+        ))
+    };
     let before = state()?;
     let valid = format!("{BOTH_DRIVERS} -o name=new --subnet 10.46.1.0/24");
     let app = format!("{BOTH_DRIVERS} -o name=app");
     let other_driver =
-        if two.docker_version() == Docker::Sid { "--driver weft" } else { "overlap" };
+        if two.docker_version() == Docker::Sid { "--driver weft" } else { "pool is empty" };
     for (flags, text) in [
         ("-d weft -o name=new --subnet 10.46.1.0/24".to_owned(), "add --ipam-driver weft"),
         ("--ipam-driver weft --subnet 10.46.1.0/24".to_owned(), other_driver),
@@ -171,6 +181,7 @@ fn mistakes_change_nothing_and_ipv6_works() -> Result {
         expect_error(two.sh(&format!("docker network create {flags} bad")), text)?;
     }
     assert_eq!(state()?, before);
+    two.docker(&["run", "--rm", IMAGE, "true"]).context("the default bridge is damaged")?;
 
     two.create_network("app", "10.46.0.0/24", &ipv6)?;
     one.run("server", &["--network", "app", "--ip6", "fd00:32:0:1::99"])?;
