@@ -76,16 +76,25 @@ async fn send_until_acknowledged(
     subnets: &[IpNet],
     mut known: Option<u64>,
 ) -> u64 {
-    let mut retries = Retries::start();
+    let (mut retries, mut has_responded) = (Retries::start(), false);
     let version = loop {
-        let (update, version) = {
+        let (mut update, version) = {
             let mut directory = lock(&shared.directory);
             (directory.prepare_update(subnets, known), directory.own_version())
         };
         if update.records.is_empty() && !update.is_snapshot {
             break version;
         }
+        // A starting agent rejects all updates, so an empty one precedes a snapshot, which may be large.
+        let is_probe = update.is_snapshot && !has_responded;
+        if is_probe {
+            update = NameUpdate { is_snapshot: false, records: Vec::new(), ..update };
+        }
         match call(shared, node, update).await {
+            Ok(_) if is_probe => {
+                has_responded = true;
+                continue;
+            }
             Ok(reply) if reply.needs_snapshot => known = None,
             Ok(_) => break version,
             Err(_) if retries.elapsed() < DELIVERY_GRACE_PERIOD => {}
