@@ -28,6 +28,7 @@
 #   make bench-load-balancer      the load balancer with 1,000 addresses, compared with one
 #   make bench-multicast          multicast, compared with a bridge that floods over VXLAN
 #   make bench-docker             Docker containers on weft, compared with Swarm's overlay; DOCKER as above
+#   make bench-names              how fast container names spread, and their cost up to 10,000 names
 #   make bench-policy             overhead of 10,000 network policies over 10,000 pods
 #   make bench-services [ARGS=scaling]   the service proxy, compared with kube-proxy and at scale
 #   make bench-scale [ARGS="mesh --nodes 10,100"]   scale to 5,000 nodes; results in docs/reference/scale/
@@ -97,7 +98,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab demo lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-memory bench-multicast release-check test-kernels test-quick smoke build-tests bpf bpf-check
+.PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-memory bench-multicast bench-names release-check test-kernels test-quick smoke build-tests bpf bpf-check
 .PHONY: engines test-engines
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
@@ -268,8 +269,9 @@ pictures: TESTS := ui::pictures
 bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty flow_history::costs ui::workloads::five_hundred
 bench-load-balancer: TESTS := load_balancer::scale
 bench-multicast: TESTS := multicast::benchmark
+bench-names: TESTS := names::benchmark
 bench-memory: TESTS := footprint::memory
-pictures bench-ui bench-load-balancer bench-memory bench-multicast:
+pictures bench-ui bench-load-balancer bench-memory bench-multicast bench-names:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
 	$(if $(filter bench-memory,$@),@IMAGE_PROFILE=dist $(MAKE) --no-print-directory image)

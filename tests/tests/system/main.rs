@@ -55,6 +55,7 @@ mod monitoring;
 mod moved_machines;
 mod multicast;
 mod mutants;
+mod names;
 mod nat;
 mod networks;
 mod node_environment;

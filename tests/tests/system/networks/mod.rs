@@ -31,13 +31,13 @@ fn request_lease(node: &Node, id: &str, network: &Value) -> Result<Response> {
     node.request("POST", "/v1/attachments", body.to_string().as_bytes())
 }
 
-fn lease(node: &Node, id: &str, network: &Value) -> Result<Attachment> {
+pub(crate) fn lease(node: &Node, id: &str, network: &Value) -> Result<Attachment> {
     let response = request_lease(node, id, network)?;
     ensure!(response.is_success(), "{id}: {}", response.text());
     Ok(serde_json::from_slice(&response.body)?)
 }
 
-fn release(node: &Node, id: &str) -> Result {
+pub(crate) fn release(node: &Node, id: &str) -> Result {
     let response = node.request("DELETE", &format!("/v1/attachments/{id}/eth0"), b"")?;
     ensure!(response.is_success(), "{id}: {}", response.text());
     Ok(())

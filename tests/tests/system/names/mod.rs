@@ -1,0 +1,6 @@
+//! Container names, with the agent and `weft-driver`, but without a container engine.
+
+mod benchmark;
+mod resolver;
+mod setup;
+mod spreading;
