@@ -34,6 +34,7 @@ impl Wiring {
     }
 
     pub(super) fn start_pods(&mut self, feed: Option<Feed>, token: &Token) -> Pods {
+        let liveness = self.liveness.clone();
         let inputs = PodsInputs {
             config: self.config.clone(),
             started: self.started,
@@ -48,6 +49,10 @@ impl Wiring {
             kubernetes: self.kube_and_events(),
             feed,
             desired_addresses: desired_addresses(&self.config, self.previous_cni.as_ref()),
+            is_node_gone: Box::new(move |node| {
+                let liveness = liveness.clone();
+                Box::pin(async move { liveness.is_gone(node).await })
+            }),
         };
         Pods::new(inputs, &mut self.tasks)
     }

@@ -20,6 +20,7 @@ use weft_proto::id::NodeId;
 use weft_proto::{Family, names};
 
 use crate::claims::AddressClaims;
+use crate::fixed_addresses::{Fence, FixedAddresses};
 use crate::network_addresses::{AddressSource, add_identity, plan_addresses};
 use crate::networks::{Networks, not_used_error};
 use crate::publisher::IntentPublisher;
@@ -37,6 +38,9 @@ pub(crate) struct Attachments {
     pub(crate) publisher: Arc<IntentPublisher>,
     pub(crate) claims: Arc<AddressClaims>,
     pub(crate) networks: Arc<Networks>,
+    /// `None` outside Kubernetes.
+    pub(crate) fixed_addresses: Option<Arc<FixedAddresses>>,
+    pub(crate) fence: Arc<Fence>,
 }
 
 impl Attachments {
@@ -59,10 +63,19 @@ impl Attachments {
             None => None,
         };
         let held = self.ipam.lease(key).map(|lease| lease.addresses).unwrap_or_default();
-        let (sources, subnets) = self.address_sources(&request, &held)?;
+        let (mut sources, subnets) = self.address_sources(&request, &held)?;
         self.release_old_sandboxes(key, &metadata).await;
         let timeout = request.wait_ms.map_or(names::ADD_TIMEOUT, Duration::from_millis);
         let deadline = tokio::time::Instant::now() + timeout.min(names::ADD_TIMEOUT);
+        if let (Some(fixed), None) = (&self.fixed_addresses, &request.named_network) {
+            for address in fixed.prepare(key, &metadata, deadline).await? {
+                let default = AddressSource::Default(Family::of(address));
+                let at = sources.iter().position(|source| *source == default);
+                let why = || format!("the address family of {address} is not ready; try again");
+                let at = at.ok_or_else(|| BackendError::NotReady(why()))?;
+                sources[at] = AddressSource::Requested(address);
+            }
+        }
         let mut guard =
             AllocationGuard { attachments: self, key: key.clone(), allocated: Vec::new() };
         let mut addresses = Vec::new();
@@ -265,6 +278,7 @@ impl AttachmentBackend for Attachments {
         Box::pin(async move {
             let _attachment_lock = IpamService::lock_attachment(&self.ipam, &key)?;
             let existed = !self.ipam.release(&key)?.is_empty();
+            self.fence.forget(&key);
             self.publisher.publish_leases();
             if existed {
                 // Wait until the route and the rules are gone, so that this happens before the

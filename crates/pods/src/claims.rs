@@ -106,25 +106,34 @@ impl AddressClaims {
         address: IpAddr,
         timeout: Duration,
     ) -> Result<(), BackendError> {
-        let name = self.mesh.view().name_of(owner);
-        let not_ready = |why: String| {
-            BackendError::NotReady(format!("{address} belongs to node {name}: {why}"))
-        };
-        let request = v1::Donate { ipv6: address.is_ipv6(), address: Some(address) };
-        let frame = Frame::new(&request).map_err(|e| BackendError::Internal(e.to_string()))?;
-        let response = self
-            .mesh
-            .call(owner, frame, timeout.min(Duration::from_secs(8)))
-            .await
-            .map_err(|e| not_ready(e.to_string()))?;
-        match response.decode().map_err(|e| not_ready(e.to_string()))? {
-            v1::DonateReply::Given { index, .. } => {
-                catch_up(self.ledger_client.as_ref(), index).await.map_err(not_ready)
-            }
-            v1::DonateReply::Nothing { why } => Err(BackendError::Conflict(format!(
-                "{address} is owned by other peer {owner} ({name}): {why}"
-            ))),
+        request_transfer(&self.mesh, &*self.ledger_client, owner, address, timeout).await
+    }
+}
+
+/// Requests that `owner` transfer `address` to this node, and waits until the local ledger shows it.
+pub(crate) async fn request_transfer(
+    net: &dyn PeerNet,
+    ledger_client: &dyn LedgerClient,
+    owner: NodeId,
+    address: IpAddr,
+    timeout: Duration,
+) -> Result<(), BackendError> {
+    let name = net.view().name_of(owner);
+    let not_ready =
+        |why: String| BackendError::NotReady(format!("{address} belongs to node {name}: {why}"));
+    let request = v1::Donate { ipv6: address.is_ipv6(), address: Some(address) };
+    let frame = Frame::new(&request).map_err(|e| BackendError::Internal(e.to_string()))?;
+    let response = net
+        .call(owner, frame, timeout.min(Duration::from_secs(8)))
+        .await
+        .map_err(|e| not_ready(e.to_string()))?;
+    match response.decode().map_err(|e| not_ready(e.to_string()))? {
+        v1::DonateReply::Given { index, .. } => {
+            catch_up(ledger_client, index).await.map_err(not_ready)
         }
+        v1::DonateReply::Nothing { why } => Err(BackendError::Conflict(format!(
+            "{address} is owned by other peer {owner} ({name}): {why}"
+        ))),
     }
 }
 

@@ -8,6 +8,7 @@ mod attachments;
 pub mod claims;
 pub mod cni;
 pub mod conflist;
+pub mod fixed_addresses;
 pub mod foreign_addresses;
 pub mod installer;
 pub mod intent;

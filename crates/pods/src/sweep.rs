@@ -26,6 +26,8 @@ use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome, Rejection};
 use weft_proto::names;
 
+use crate::fixed_addresses::is_fixed;
+
 /// How long a lease may exist without an interface, because its ADD may still be in progress.
 pub const LEASE_GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// File in `RUN_DIR` whose modification time records when this node was last able to allocate
@@ -298,6 +300,10 @@ fn claim_status(ledger: &Ledger, me: NodeId, address: IpAddr, now_ms: u64) -> Cl
             return ClaimStatus::Owned;
         }
         return ClaimStatus::Lost(format!("node {} owns it", ledger.name_of(block.owner)));
+    }
+    // It may have moved to another pod since. `fixed_addresses` checks that before it claims one.
+    if is_fixed(ledger, address) {
+        return ClaimStatus::Lost("a fixed address without an owner".to_owned());
     }
     if !ledger.ranges().iter().any(|range| range.contains(&address)) {
         return ClaimStatus::Lost("outside the cluster's ranges".to_owned());

@@ -20,9 +20,11 @@ use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_policy::engine::EngineHandle;
 use weft_policy::feed::Feed;
+use weft_proto::attachment::AttachmentKey;
 
 use crate::attachments::Attachments;
 use crate::claims::AddressClaims;
+use crate::fixed_addresses::{Fence, FixedAddresses, NodeCheck};
 use crate::leave::Leave;
 use crate::networks::Networks;
 use crate::own_address::OwnAddress;
@@ -60,6 +62,8 @@ pub struct PodsInputs {
     pub token: Token,
     /// The overlay addresses that the node should have, if it must not get arbitrary ones.
     pub desired_addresses: Vec<IpAddr>,
+    /// Checks whether a node still runs, before one of its fixed addresses is taken.
+    pub is_node_gone: NodeCheck,
 }
 
 /// The handles through which the rest of the agent manages pods.
@@ -156,8 +160,13 @@ impl Pods {
             policy: policy.clone(),
             feed: inputs.feed,
         });
-        if let (Some(engine), Some((kube, events))) = (policy.clone(), inputs.kubernetes) {
-            tasks.add(remote_pod_lookup::run(engine, mesh, consensus.clone(), ipam.clone()));
+        if let (Some(engine), Some((kube, events))) = (policy.clone(), inputs.kubernetes.clone()) {
+            tasks.add(remote_pod_lookup::run(
+                engine,
+                mesh.clone(),
+                consensus.clone(),
+                ipam.clone(),
+            ));
             tasks.add(network_policy.clone().run(kube));
             tasks.add(network_policy.clone().write_cache());
             tasks.add(network_policy.clone().publish_problems(events));
@@ -173,7 +182,32 @@ impl Pods {
         });
         let networks = Arc::new(Networks::new(&config, claims.clone(), publisher.clone()));
         tasks.add(raise_format_for_networks(config.state_dir.clone(), consensus.subscribe()));
+
+        let fence_publisher = publisher.clone();
+        let on_disconnect = Box::new(move |_: &AttachmentKey| {
+            fence_publisher.publish_leases();
+        });
+        let fence = Fence::new(me, ipam.clone(), conditions.clone(), on_disconnect);
+        tasks.add(fence.clone().run(consensus.clone()));
+        let fixed_addresses = inputs.kubernetes.map(|(kube, _)| {
+            Arc::new(FixedAddresses {
+                node_name: config.node_name.clone(),
+                ranges: config.fixed_ranges.clone(),
+                net: Arc::new(mesh),
+                ipam: ipam.clone(),
+                ledger_client: claims.ledger_client.clone(),
+                networks: networks.clone(),
+                pods: Arc::new(kube),
+                is_node_gone: inputs.is_node_gone,
+            })
+        });
+        if let Some(fixed) = fixed_addresses.clone() {
+            tasks.add(fixed.run(consensus.clone(), conditions.clone()));
+        }
+
         let attachments = Arc::new(Attachments {
+            fixed_addresses,
+            fence,
             claims: claims.clone(),
             networks: networks.clone(),
             publisher: publisher.clone(),

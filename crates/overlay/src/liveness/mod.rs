@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use weft_host::lock;
@@ -23,6 +24,9 @@ use weft_proto::id::NodeId;
 use self::detector::Detector;
 pub use self::detector::{NodeState, NodeStates};
 pub use self::unreachable::{UnreachableCidrs, monitor_nodes, remove_verdicts};
+
+/// Time in which the probes of a node whose agent is down have a result, if it has an address to probe.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Returns the nodes on which neither the agent nor the kernel responds. A node whose agent is merely down
 /// still runs its pods.
@@ -53,6 +57,17 @@ impl Liveness {
     /// Returns a receiver of the nodes' states.
     pub fn subscribe(&self) -> watch::Receiver<NodeStates> {
         self.0.states.subscribe()
+    }
+
+    /// Waits for the verdict on a node whose agent is down. Returns true only if its kernel was probed and
+    /// does not answer.
+    pub async fn is_gone(&self, node: NodeId) -> bool {
+        let has_verdict = |states: &NodeStates| {
+            states.get(&node).is_some_and(|state| *state == NodeState::AgentDown || state.is_gone())
+        };
+        let mut states = self.subscribe();
+        let _ = tokio::time::timeout(VERDICT_TIMEOUT, states.wait_for(has_verdict)).await;
+        states.borrow().get(&node).is_some_and(|state| state.is_gone())
     }
 
     /// Sets whether the nodes whose agent responds are probed too. That finds a dead machine in little
@@ -115,6 +130,27 @@ impl Liveness {
                 }
                 Some(NodeState::Up | NodeState::Unknown) | None => None,
             };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_cannot_be_probed_is_not_gone() {
+        let (liveness, node) = (Liveness::default(), NodeId([1; 16]));
+        assert!(!liveness.is_gone(node).await);
+        for (state, expected) in [
+            (NodeState::Unknown, false),
+            (NodeState::AgentDown, false),
+            (NodeState::KernelSilent, false),
+            (NodeState::Dead, true),
+            (NodeState::Unreachable, true),
+        ] {
+            liveness.0.states.send_replace(NodeStates::from([(node, state)]));
+            assert_eq!(liveness.is_gone(node).await, expected, "{state:?}");
         }
     }
 }

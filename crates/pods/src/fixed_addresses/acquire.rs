@@ -1,0 +1,126 @@
+//! Makes this node the owner of a fixed address.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weft_cluster::leases::BackendError;
+use weft_cluster::leases::transfers::NONE_FREE_REASON;
+use weft_cluster::ledger_client::propose;
+use weft_config::FixedRange;
+use weft_proto::id::NodeId;
+use weft_proto::ledger::{Op, Outcome};
+
+use super::FixedAddresses;
+use super::rules::{Acquisition, find_rival, plan_acquisition};
+use crate::claims::request_transfer;
+
+/// A rejected command updates this node's ledger, so the next attempt starts from the real owner.
+const MAX_ATTEMPTS: usize = 3;
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(8);
+
+impl FixedAddresses {
+    /// Returns once a new ledger entry has assigned `address` to this node, for the pod `pod`.
+    pub(super) async fn acquire(
+        &self,
+        range: &FixedRange,
+        pod: &str,
+        address: IpAddr,
+    ) -> Result<(), BackendError> {
+        self.join(range).await.map_err(|error| match error {
+            BackendError::Conflict(why) => {
+                BackendError::Conflict(format!("the range {range} cannot be reserved: {why}"))
+            }
+            other => other,
+        })?;
+        let mut last_rejection = String::new();
+        for _ in 0..MAX_ATTEMPTS {
+            let (ledger, view) = (self.ledger_client.ledger(), self.net.view());
+            let op =
+                match plan_acquisition(&ledger, self.net.me(), address, |node| view.is_alive(node))
+                {
+                    Acquisition::Renew(op) => op,
+                    Acquisition::AskOwner(owner) => return self.ask_owner(owner, address).await,
+                    Acquisition::Take { op, owner } => {
+                        self.require_no_rival(&range.namespace, pod, address, owner).await?;
+                        self.require_silent_kernel(owner, address).await?;
+                        op
+                    }
+                };
+            let taken_from = match op {
+                Op::Reassign { from, .. } if from != self.net.me() => Some(ledger.name_of(from)),
+                _ => None,
+            };
+            match propose(&*self.ledger_client, op).await? {
+                Outcome::Rejected(why) => last_rejection = why.to_string(),
+                _ => {
+                    if let Some(node) = taken_from {
+                        tracing::info!(%address, node, pod, "took over a fixed address from a lost node");
+                    }
+                    return Ok(());
+                }
+            }
+        }
+        Err(BackendError::Conflict(format!("cannot get {address}: {last_rejection}")))
+    }
+
+    async fn ask_owner(&self, owner: NodeId, address: IpAddr) -> Result<(), BackendError> {
+        let (net, client) = (&*self.net, &*self.ledger_client);
+        request_transfer(net, client, owner, address, TRANSFER_TIMEOUT).await.map_err(|error| {
+            match error {
+                BackendError::Conflict(why) if why.ends_with(NONE_FREE_REASON) => {
+                    BackendError::Conflict(format!(
+                        "{address} is in use by another pod on node {}",
+                        client.ledger().name_of(owner)
+                    ))
+                }
+                other => other,
+            }
+        })
+    }
+
+    async fn require_no_rival(
+        &self,
+        namespace: &str,
+        pod: &str,
+        address: IpAddr,
+        dead_owner: Option<NodeId>,
+    ) -> Result<(), BackendError> {
+        let pods = self.pods.pods(namespace).await.map_err(|why| {
+            BackendError::NotReady(format!("cannot check whether another pod has {address}: {why}"))
+        })?;
+        let Some(rival) = find_rival(&pods, pod, address) else { return Ok(()) };
+        let ledger = self.ledger_client.ledger();
+        let is_on_lost_node =
+            ledger.node_by_name(&rival.node).is_none_or(|node| Some(node) == dead_owner);
+        let hint = if is_on_lost_node {
+            "; that node does not respond: if the machine is off, delete its Node or give it the \
+             taint node.kubernetes.io/out-of-service"
+        } else {
+            ""
+        };
+        Err(BackendError::Conflict(format!(
+            "{address} is in use or requested by pod {namespace}/{} on node {}{hint}",
+            rival.name, rival.node
+        )))
+    }
+
+    /// Fails if the owner's machine may still run. Without its agent, nothing would disconnect a pod
+    /// whose object was deleted by force, and its other pods would not learn the new route.
+    async fn require_silent_kernel(
+        &self,
+        dead_owner: Option<NodeId>,
+        address: IpAddr,
+    ) -> Result<(), BackendError> {
+        match dead_owner {
+            Some(owner) if !(self.is_node_gone)(owner).await => {
+                Err(BackendError::NotReady(format!(
+                    "{address} belongs to node {}, which may still run a pod with it: its agent \
+                     is down, but its kernel answers or cannot be probed; start that agent, or \
+                     turn the machine off and delete its Node",
+                    self.ledger_client.ledger().name_of(owner)
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+}
