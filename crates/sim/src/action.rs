@@ -48,6 +48,10 @@ pub(crate) enum Action {
     AddPods(usize, u64),
     /// `del N COUNT`: deletes `COUNT` pods.
     DeletePods(usize, u64),
+    /// `place REPLICA N`: deletes the pod with that fixed address, and creates its successor on `N`.
+    PlaceReplica(usize, usize),
+    /// `abandon REPLICA`: deletes the objects of the replica's terminating pods by force.
+    AbandonReplica(usize),
     /// `evict A B`: runs `agent rmpeer` on `A` to evict `B`, unless `B` is alive.
     Evict(usize, usize),
     /// `force A B`: like `evict`, with `--force`.
@@ -112,6 +116,8 @@ pub(crate) const KEYWORDS: &[(&str, usize)] = &[
     ("wipe", 1),
     ("add", 2),
     ("del", 2),
+    ("place", 2),
+    ("abandon", 1),
     ("evict", 2),
     ("force", 2),
     ("move", 1),
@@ -156,6 +162,8 @@ impl Action {
             Self::Wipe(a) => ("wipe", vec![n(a)]),
             Self::AddPods(a, k) => ("add", vec![n(a), k as i64]),
             Self::DeletePods(a, k) => ("del", vec![n(a), k as i64]),
+            Self::PlaceReplica(k, a) => ("place", vec![n(k), n(a)]),
+            Self::AbandonReplica(k) => ("abandon", vec![n(k)]),
             Self::Evict(a, b) => ("evict", vec![n(a), n(b)]),
             Self::ForceEvict(a, b) => ("force", vec![n(a), n(b)]),
             Self::Move(a) => ("move", vec![n(a)]),
@@ -201,6 +209,8 @@ impl Action {
             "wipe" => Self::Wipe(n(0)?),
             "add" => Self::AddPods(n(0)?, k(1)?),
             "del" => Self::DeletePods(n(0)?, k(1)?),
+            "place" => Self::PlaceReplica(n(0)?, n(1)?),
+            "abandon" => Self::AbandonReplica(n(0)?),
             "evict" => Self::Evict(n(0)?, n(1)?),
             "force" => Self::ForceEvict(n(0)?, n(1)?),
             "move" => Self::Move(n(0)?),
@@ -227,6 +237,7 @@ impl Action {
         let harmless =
             ["start", "resume", "mend", "heal", "add", "del", "grow", "room", "create", "chance"];
         !harmless.contains(&self.keyword())
+            && !matches!(self, Self::PlaceReplica(..) | Self::AbandonReplica(_))
     }
 
     /// Returns the action's keyword.

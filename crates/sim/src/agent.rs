@@ -13,6 +13,7 @@ use weft_proto::{Family, names};
 use super::api_server::run_departures;
 use super::auto_recovery::run_auto_recovery;
 use super::check::Checker;
+use super::fixed_addresses;
 use super::host::Process;
 use super::kernel::KernelSync;
 use super::machine::Machine;
@@ -37,6 +38,9 @@ use weft_overlay::peers::PeerCache;
 use weft_overlay::publish_record::run;
 use weft_pods::own_address::ACQUIRE_TIMEOUT;
 use weft_pods::sweep::{LEASE_GRACE_PERIOD, reclaim_addresses};
+
+/// The namespace of the pods with fixed addresses.
+pub(crate) const FIXED_NAMESPACE: &str = "db";
 
 /// A running agent.
 pub(crate) struct Agent {
@@ -75,6 +79,9 @@ impl LedgerClient for CheckedClient {
             if matches!(op, Op::Transfer { .. }) {
                 self.checker.count("transfers proposed");
                 self.machine.on_donation();
+            }
+            if matches!(op, Op::Reassign { node, from, .. } if node != from) {
+                self.checker.count("reassignments proposed");
             }
             if matches!(op, Op::Release { .. }) {
                 self.checker.count("releases proposed");
@@ -156,7 +163,7 @@ impl Agent {
         let cooldown = Duration::from_millis(world.schedule.cooldown_ms);
         let ipam = IpamService::new(settings.me, cooldown, journal, &found);
         let guard = IdentityGuard {
-            node_name: settings.name,
+            node_name: settings.name.clone(),
             state_dir: state_dir.clone(),
             mesh: Arc::clone(&mesh) as Arc<dyn IdentitySource>,
             consensus: consensus.clone(),
@@ -208,6 +215,7 @@ impl Agent {
         process.spawn(run(Arc::clone(&agent.ipam), agent.consensus.clone(), net, || 1450));
         process.spawn(maintain_own_address(Arc::clone(world), Arc::clone(&agent)));
         process.spawn(sweep(Arc::clone(world), number, Arc::clone(&agent)));
+        fixed_addresses::start(world, number, &agent, settings.name);
         Ok(agent)
     }
 
@@ -219,7 +227,11 @@ impl Agent {
 
 /// Returns the metadata of a pod's lease.
 pub(crate) fn pod_metadata(key: &weft_proto::attachment::AttachmentKey) -> LeaseMetadata {
+    // The sandboxes of a pod with a fixed address are called `POD.NUMBER`.
+    let name = key.container_id.split_once('.').map(|(name, _)| name);
     LeaseMetadata {
+        pod: name.map(|name| format!("{FIXED_NAMESPACE}/{name}")),
+        uid: name.map(str::to_owned),
         host_ifname: names::host_ifname(&key.container_id, &key.ifname),
         ..LeaseMetadata::default()
     }

@@ -119,6 +119,11 @@ impl Checker {
         self.lock().recovery_allowed = true;
     }
 
+    /// Returns true if the quorum may have been rebuilt.
+    pub(crate) fn is_recovery_allowed(&self) -> bool {
+        self.lock().recovery_allowed
+    }
+
     /// Checks a ledger that `node`'s replica on `machine` has published.
     pub(crate) fn on_published(&self, (machine, node): (usize, NodeId), ledger: &Arc<Ledger>) {
         let at = ledger.head().index;
@@ -172,7 +177,9 @@ impl Checker {
         let violation = {
             let mut state = self.lock();
             let to = match op {
-                Op::Acquire { node, .. } | Op::Claim { node, .. } => Some(*node),
+                Op::Acquire { node, .. } | Op::Claim { node, .. } | Op::Reassign { node, .. } => {
+                    Some(*node)
+                }
                 Op::Transfer { to, .. } => Some(*to),
                 _ => None,
             };
@@ -497,6 +504,11 @@ impl State {
             grants.insert(new.epoch);
             for evicted in self.evicted_blocks.iter_mut().filter(|t| !t.quarantine_ended) {
                 if !overlap(&evicted.prefix, &new.prefix) {
+                    continue;
+                }
+                // Fixed addresses are exempt from the quarantine.
+                if now.network_of(new.prefix.addr()).is_some() {
+                    evicted.quarantine_ended = true;
                     continue;
                 }
                 if evicted.former != new.owner && evicted.until_ms > now.clock_ms() {

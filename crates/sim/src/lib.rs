@@ -30,6 +30,8 @@ mod clones;
 #[cfg(test)]
 mod disk;
 #[cfg(test)]
+mod fixed_addresses;
+#[cfg(test)]
 mod fork;
 #[cfg(test)]
 mod host;

@@ -50,12 +50,27 @@ impl World {
             node.pods_created += 1;
             let container_id = format!("m{number}p{}", node.pods_created);
             let key = AttachmentKey { container_id, ifname: "eth0".to_owned() };
-            node.pods.insert(key.clone(), Pod::Starting(Arc::downgrade(&agent.process)));
             (key, agent)
         };
-        let (world, pod_key) = (Arc::clone(self), key.clone());
-        Arc::clone(&agent.process).spawn(async move {
-            let result = attach(&world, &agent, &pod_key).await;
+        let (world, own_agent, own_key) = (Arc::clone(self), Arc::clone(&agent), key.clone());
+        let add = async move { attach(&world, &own_agent, &own_key).await };
+        self.start_sandbox(number, &agent, key.clone(), add);
+        Some(key)
+    }
+
+    /// Runs the ADD of a new sandbox in the machine's agent, and records its result.
+    pub(crate) fn start_sandbox(
+        self: &Arc<Self>,
+        number: usize,
+        agent: &Agent,
+        pod_key: AttachmentKey,
+        add: impl Future<Output = Result<IpAddr, String>> + Send + 'static,
+    ) {
+        let starting = Pod::Starting(Arc::downgrade(&agent.process));
+        self.node(number).pods.insert(pod_key.clone(), starting);
+        let world = Arc::clone(self);
+        agent.process.spawn(async move {
+            let result = add.await;
             let mut node = world.node(number);
             world.trace.log(|| format!("n{number} ADD {pod_key}: {result:?}"));
             let pod = match result {
@@ -72,7 +87,6 @@ impl World {
                 *entry = pod;
             }
         });
-        Some(key)
     }
 
     /// Deletes the `count` oldest running pods.

@@ -226,6 +226,8 @@ async fn check_cluster(world: &Arc<World>) {
     world.end_unsafe_clones(None).await;
     world.restart_agents().await;
     world.run_pending_deletes();
+    world.check_fixed_addresses();
+    world.run_kubelets();
     for number in world.numbers() {
         let node = world.node(number);
         let Some(agent) = &node.agent else { continue };
@@ -260,6 +262,8 @@ pub(super) fn check_address_use(world: &World, only: Option<IpAddr>) {
             uses.extend(held.map(|address| (number, *address)));
         });
     }
+    // Fixed addresses move without their owner's consent, and have their own check.
+    uses.retain(|(_, address)| world.fixed_range().is_none_or(|fixed| !fixed.contains(address)));
     uses.retain(|(_, address)| only.is_none_or(|only| only == *address));
     let identities = |n: usize| {
         let duplicate = world
@@ -350,6 +354,7 @@ fn check_cluster_converged(world: &World, newest: &Ledger) -> Result<(), String>
             ));
         }
     }
+    world.check_replicas_run()?;
     let waiting = world.waiting_pods();
     if waiting > 0 { Err(format!("{waiting} pods wait for an ADD or DEL")) } else { Ok(()) }
 }
@@ -417,6 +422,8 @@ async fn perform(world: &Arc<World>, action: Action) {
             (0..count).for_each(|_| drop(world.add_pod(n)));
         }
         Action::DeletePods(n, count) if exists(n) => world.delete_pods(n, count),
+        Action::PlaceReplica(replica, n) if exists(n) => world.place_replica(replica, n),
+        Action::AbandonReplica(replica) => world.abandon_replica(replica),
         Action::Evict(a, b) if exists(a) && exists(b) => evict(world, a, b, false),
         // The evicted machine may lose its vote, like a machine that loses its disk.
         Action::ForceEvict(a, b)

@@ -19,6 +19,8 @@ pub(crate) struct Schedule {
     pub(crate) prefix: u8,
     pub(crate) quarantine_ms: u64,
     pub(crate) cooldown_ms: u64,
+    /// The end of the pod CIDR is granted for fixed addresses.
+    pub(crate) has_fixed_range: bool,
     /// The actions, each with its time in milliseconds since the start.
     pub(crate) actions: Vec<(u64, Action)>,
 }
@@ -32,12 +34,13 @@ impl fmt::Display for Schedule {
             prefix,
             quarantine_ms,
             cooldown_ms,
+            has_fixed_range: fixed,
             actions,
         } = self;
         write!(
             f,
             "seed={seed} nodes={nodes} listed={listed} prefix={prefix} \
-             quarantine={quarantine_ms} cooldown={cooldown_ms}"
+             quarantine={quarantine_ms} cooldown={cooldown_ms} fixed={fixed}"
         )?;
         actions.iter().try_for_each(|(at, action)| write!(f, "; {at} {action}"))
     }
@@ -55,6 +58,7 @@ impl FromStr for Schedule {
             prefix: 24,
             quarantine_ms: 20_000,
             cooldown_ms: 5_000,
+            has_fixed_range: false,
             actions: Vec::new(),
         };
         for word in parts.next().unwrap_or_default().split_whitespace() {
@@ -67,6 +71,7 @@ impl FromStr for Schedule {
                 "prefix" => out.prefix = value.parse().map_err(|_| bad())?,
                 "quarantine" => out.quarantine_ms = value.parse().map_err(|_| bad())?,
                 "cooldown" => out.cooldown_ms = value.parse().map_err(|_| bad())?,
+                "fixed" => out.has_fixed_range = value.parse().map_err(|_| bad())?,
                 _ => return Err(bad()),
             }
         }
@@ -116,6 +121,8 @@ impl SeededRng {
 const QUIET_PERIOD_MS: u64 = 8_000;
 /// Maximum cluster size at which a rolling restart handles one machine at a time.
 const MAX_SERIAL_RESTART_NODES: usize = 20;
+/// Number of fixed addresses that pods request.
+const REPLICA_COUNT: u64 = 2;
 /// Number of batches in a rolling restart of a larger cluster.
 const RESTART_BATCHES: usize = 10;
 
@@ -136,6 +143,7 @@ impl Schedule {
             prefix,
             quarantine_ms: rng.pick(&[5_000, 15_000, 60_000]),
             cooldown_ms: rng.pick(&[0, 3_000, 30_000]),
+            has_fixed_range: false,
             actions: Vec::new(),
         };
         // Each seed uses only a few kinds of faults, because all kinds together would mask each
@@ -156,8 +164,69 @@ impl Schedule {
             let soon = at + rng.pick(&[0, 50, 400, 2_000]);
             out.actions.push((soon, Action::Reseed(rng.below(1 << 32))));
         }
+        // A smaller pod CIDR has no addresses to spare.
+        out.has_fixed_range = out.prefix <= 24 && rng.chance(25);
+        out.push_replica_moves(0, &mut rng);
+        if out.has_fixed_range {
+            out.push_replica_outage(rng.range(QUIET_PERIOD_MS, at.max(QUIET_PERIOD_MS)), &mut rng);
+        }
         out.actions.sort_by_key(|(at, _)| *at);
         out
+    }
+
+    /// Takes away a replica's machine for long enough that its address can move without it, and
+    /// sometimes sends the replica back to that machine while its ledger is still stale.
+    fn push_replica_outage(&mut self, at: u64, rng: &mut SeededRng) {
+        let (victim, successor) = (self.random_node(rng), self.random_node(rng));
+        let replica = rng.below(REPLICA_COUNT) as usize;
+        let end = at + rng.range(11_000, 15_000);
+        let mut push = |at: u64, action: Action| self.actions.push((at, action));
+        push(at - 2_000, Action::PlaceReplica(replica, victim));
+        if rng.chance(70) {
+            push(at, Action::Split(partition_bit(victim)));
+            push(end, Action::Heal);
+        } else {
+            push(at, Action::PowerLoss(victim));
+            push(end, Action::Start(victim));
+        }
+        push(at, Action::PlaceReplica(replica, successor));
+        if rng.chance(75) {
+            push(at + rng.range(0, 5_000), Action::AbandonReplica(replica));
+        }
+        if rng.chance(50) {
+            let back = end - rng.range(0, 2_000);
+            push(back, Action::DeletePods(victim, 100));
+            push(back, Action::PlaceReplica(replica, victim));
+        }
+    }
+
+    /// Moves fixed addresses to and from the machines that the actions from index `first` concern,
+    /// around the time of those actions.
+    fn push_replica_moves(&mut self, first: usize, rng: &mut SeededRng) {
+        if !self.has_fixed_range {
+            return;
+        }
+        for index in first..self.actions.len() {
+            let (at, action) = self.actions[index];
+            let victim = match action {
+                Action::Split(mask) => mask.trailing_zeros() as usize + 1,
+                Action::Evict(_, n) | Action::ForceEvict(_, n) | Action::AddPods(n, _) => n,
+                Action::Crash(n) | Action::PowerLoss(n) | Action::Pause(n) | Action::Wipe(n) => n,
+                _ => continue,
+            };
+            if matches!(action, Action::AddPods(..)) && rng.chance(70) {
+                continue;
+            }
+            let replica = rng.below(REPLICA_COUNT) as usize;
+            let moved_at = at + rng.pick(&[0, 300, 3_000]);
+            let mut push = |at: u64, action: Action| self.actions.push((at, action));
+            push(at.saturating_sub(rng.pick(&[200, 1_500])), Action::PlaceReplica(replica, victim));
+            let successor = rng.range(1, self.nodes as u64) as usize;
+            push(moved_at, Action::PlaceReplica(replica, successor));
+            if rng.chance(60) {
+                push(moved_at + rng.pick(&[0, 2_000]), Action::AbandonReplica(replica));
+            }
+        }
     }
 
     /// Returns a schedule that equals this one up to the `chance` (reseed) action at `index`. There
@@ -177,6 +246,7 @@ impl Schedule {
             out.push_pod_churn(at, &mut rng);
             at += rng.range(1, length / 2);
         }
+        out.push_replica_moves(index + 1, &mut rng);
         let own = &mut out.actions[index + 1..];
         own.iter_mut().for_each(|(at, _)| *at = (*at).max(now));
         own.sort_by_key(|(at, _)| *at);

@@ -16,6 +16,7 @@ use super::agent::Agent;
 use super::api_server::ApiServer;
 use super::check::Checker;
 use super::clones::CloneInfo;
+use super::fixed_addresses::FixedPods;
 use super::host::{self, Process, splitmix64};
 use super::machine::Machine;
 use super::network::Network;
@@ -84,6 +85,7 @@ pub(crate) struct World {
     /// The machine that ran the last recovery.
     pub(crate) recovered_on: Mutex<Option<usize>>,
     pub(crate) api: Mutex<ApiServer>,
+    pub(crate) fixed_pods: Mutex<FixedPods>,
     nodes: Vec<Mutex<Node>>,
 }
 
@@ -128,8 +130,8 @@ impl World {
         let network = Network::new(Arc::clone(&trace), Arc::clone(&checker));
         (1..=schedule.nodes)
             .for_each(|number| network.set_address(number, initial_address(number)));
-        let (recovered_on, api) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { schedule, network, checker, trace, recovered_on, api, nodes })
+        let (recovered_on, api, fixed_pods) = Default::default();
+        Arc::new(Self { schedule, network, checker, trace, recovered_on, api, fixed_pods, nodes })
     }
 
     /// Returns the numbers of all machines.

@@ -1,5 +1,7 @@
 //! Hooks that let the simulator inspect the IPAM state.
 
+use std::net::IpAddr;
+
 use weft_proto::Family;
 
 use super::{IpamService, now_ms};
@@ -9,7 +11,7 @@ use super::{IpamService, now_ms};
 pub struct AddressCounts {
     pub owned: u64,
     pub free: u64,
-    /// Leased addresses in this node's blocks.
+    /// Leased addresses in this node's blocks, outside named networks.
     pub leased: u64,
     /// Number of withheld prefixes.
     pub withheld: usize,
@@ -21,11 +23,16 @@ impl IpamService {
     /// Returns the breakdown of this node's IPv4 addresses.
     pub fn address_counts(&self) -> AddressCounts {
         let state = self.lock();
-        let held: usize = state.table.iter().map(|(_, addresses)| addresses.len()).sum();
+        let foreign = state.table.foreign_leases();
+        let is_counted = |address: &&IpAddr| {
+            !foreign.iter().any(|(_, other)| other == *address)
+                && !state.table.subnets().any(|subnet| subnet.contains(*address))
+        };
+        let held = state.table.iter().flat_map(|(_, addresses)| addresses);
         AddressCounts {
             owned: state.table.owned_count(Family::V4),
             free: state.table.free_count(Family::V4),
-            leased: (held - state.table.foreign_leases().len()) as u64,
+            leased: held.filter(is_counted).count() as u64,
             withheld: state.table.withheld().count(),
             synced_position: state.synced_position,
         }
