@@ -303,7 +303,7 @@ e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),
 e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
 # The tests with kubeadm, Helm, CronJobs or kube-proxy's nftables mode need a current Kubernetes.
-e2e: E2E ?= e2e --skip e2e::lifecycle $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::full_stack --skip e2e::helm --skip e2e::preflight --skip e2e::service_proxy --skip e2e::dead_node --skip e2e::tenant --skip least_privilege --skip domain_names --skip multicast --skip k3s)
+e2e: E2E ?= e2e --skip e2e::lifecycle $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::full_stack --skip e2e::helm --skip e2e::preflight --skip e2e::service_proxy --skip e2e::dead_node --skip e2e::fixed_addresses --skip e2e::tenant --skip least_privilege --skip domain_names --skip multicast --skip k3s)
 e2e: ONE_BY_ONE = $(CARGO_TEST) --test system -- --ignored --nocapture --test-threads 1
 e2e: IN_PARALLEL = cargo nextest run --release --locked --workspace --test system \
     --profile e2e --test-threads $(JOBS) --run-ignored only --

@@ -208,7 +208,10 @@ impl PolicyLab {
         let node_view = self.cluster.node(node);
         let plan = node_view.sandbox()?;
         let output = self.call("ADD", node, &plan, namespace, name, uid)?;
-        let output = output.ok(&format!("ADD of {namespace}/{name}"))?;
+        let output = output.ok(&format!("ADD of {namespace}/{name}")).inspect_err(|_| {
+            // A runtime removes the sandbox of a failed ADD.
+            let _ = Netns::named(&plan.netns).delete();
+        })?;
         let addresses = output.addresses();
         let address = addresses.first().map(IpNet::addr);
         let address = address.with_context(|| format!("no address in {}", output.json))?;

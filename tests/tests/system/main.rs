@@ -32,6 +32,7 @@ mod exhaustion;
 mod fast_path;
 mod faults;
 mod files;
+mod fixed_addresses;
 mod flow_history;
 mod footprint;
 mod grow;
