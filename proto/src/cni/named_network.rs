@@ -31,12 +31,14 @@ impl NetworkConf {
     pub(super) fn parse(root: &Map<String, Value>) -> Result<Self, CniError> {
         let name = Some(string(root, NETWORK_KEY, "")?).filter(|name| !name.is_empty());
         let mut conf = Self { name, ..Self::default() };
+        // On the default network, these keys are ignored. They may be meant for a chained plugin.
+        if conf.name.is_none() {
+            return Ok(conf);
+        }
         if let Some(runtime) = object(root, "runtimeConfig", "")? {
             conf.read_missing(runtime, "runtimeConfig.")?;
         }
-        // All plugins of a chain get the same `args`, so they may be meant for another one.
-        if conf.name.is_some()
-            && let Some(args) = object(root, "args", "")?
+        if let Some(args) = object(root, "args", "")?
             && let Some(cni) = object(args, "cni", "args.")?
         {
             conf.read_missing(cni, "args.cni.")?;
@@ -64,7 +66,7 @@ impl NetworkConf {
         args: &BTreeMap<String, String>,
     ) -> Result<Option<NetworkRequest>, CniError> {
         let Some(name) = &self.name else {
-            return self.reject_requested_address(args).map(|()| None);
+            return reject_requested_address(args).map(|()| None);
         };
         let texts: Vec<&str> = match arg(args, "IP").filter(|_| self.ips.is_empty()) {
             Some(list) => list.split(',').collect(),
@@ -73,27 +75,20 @@ impl NetworkConf {
         let addresses = texts.into_iter().map(parse_address).collect::<Result<_, _>>()?;
         network_request(name, addresses, self.mac.as_deref().or(arg(args, "MAC"))).map(Some)
     }
+}
 
-    /// A caller that requests an address relies on getting it, and would notice a different one
-    /// only later. A `tuning` plugin chained after weft would also set a MAC that the node does not
-    /// send to.
-    fn reject_requested_address(&self, args: &BTreeMap<String, String>) -> Result<(), CniError> {
-        let (code, source, address) = match self.ips.first().or(self.mac.as_ref()) {
-            Some(address) => (code::UNSUPPORTED_FIELD, "runtimeConfig", address.as_str()),
-            None => match requested_address(args) {
-                Some(address) => (code::BAD_ENVIRONMENT, "CNI_ARGS", address),
-                None => return Ok(()),
-            },
-        };
-        Err(CniError::new(
-            code,
-            format!("{source} asks for the address {address}, but weft chooses addresses itself"),
-        )
-        .details(
-            "remove the runtime's `--ip` or `--mac-address`, and `ips` or `mac` from the pod's \
-             annotation, or select a named network with \"weftNetwork\"",
-        ))
-    }
+/// A caller that requests an address relies on getting it, and would notice a different one only
+/// later. A `tuning` plugin chained after weft would also set a MAC that the node does not send to.
+fn reject_requested_address(args: &BTreeMap<String, String>) -> Result<(), CniError> {
+    let Some(address) = requested_address(args) else { return Ok(()) };
+    Err(CniError::new(
+        code::BAD_ENVIRONMENT,
+        format!("CNI_ARGS asks for the address {address}, but weft chooses addresses itself"),
+    )
+    .details(
+        "remove the runtime's `--ip` or `--mac-address`, and `ips` or `mac` from the pod's \
+         annotation, or select a named network with \"weftNetwork\"",
+    ))
 }
 
 fn arg<'a>(args: &'a BTreeMap<String, String>, name: &str) -> Option<&'a str> {
@@ -210,9 +205,8 @@ mod tests {
         let args_prefix = "IgnoreUnknown=1;K8S_POD_NAME=web;MAC=0a:58:0a:20:00:09;IP=10.32.0.";
         assert_eq!(call(&format!("{args_prefix}9")), Ok(None));
         assert!(call(&format!("{args_prefix}8")).is_err());
-        let capability = json!({"runtimeConfig": {"ips": ["10.32.0.9"]}});
-        assert_eq!(request(capability, "").unwrap_err().code, 2);
-        assert_eq!(request(json!({"args": {"cni": {"ips": 1}}}), ""), Ok(None));
+        let ignored = json!({"runtimeConfig": {"ips": ["10.32.0.9"]}, "args": {"cni": {"ips": 1}}});
+        assert_eq!(request(ignored, ""), Ok(None));
     }
 
     /// With `tuning` in the plugin list, the container would get that MAC and have no connectivity.

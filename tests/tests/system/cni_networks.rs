@@ -68,7 +68,7 @@ impl<'a> Container<'a> {
 
 /// Creates a dual-stack network on all nodes. `number` selects its subnets.
 fn create_network(cluster: &Cluster, name: &str, number: u8, isolation: &str) -> Result {
-    let subnets = [format!("10.40.{number}.0/24"), format!("fd00:77:0:f{number}::/64")];
+    let subnets = [format!("10.47.{number}.0/24"), format!("fd00:77:0:f{number}::/64")];
     let body = json!({"subnets": subnets, "isolation": isolation}).to_string();
     for node in cluster.nodes() {
         let path = format!("/v1/networks/{name}/users/admin");
@@ -84,34 +84,33 @@ fn requested_addresses_are_assigned_only_on_a_named_network() -> Result {
     let leases = cluster.node(2).status()?.ipam.leases;
     create_network(&cluster, "app", 1, "isolated")?;
     let (first, second) = (Container::new(cluster.node(1))?, Container::new(cluster.node(2))?);
-    let runtime = json!({"ips": ["10.40.1.9/24", "fd00:77:0:f1::9"], "mac": "02:00:00:00:00:09"});
+    let runtime = json!({"ips": ["10.47.1.9/24", "fd00:77:0:f1::9"], "mac": "02:00:00:00:00:09"});
     let keys = json!({"weftNetwork": "app", "runtimeConfig": runtime});
     let output = first.call("ADD", "eth0", &keys, "")?.ok("ADD")?;
-    let fixed: [IpAddr; 2] = ["10.40.1.9".parse()?, "fd00:77:0:f1::9".parse()?];
+    let fixed: [IpAddr; 2] = ["10.47.1.9".parse()?, "fd00:77:0:f1::9".parse()?];
     ensure!(output.addresses() == fixed.map(ipnet::IpNet::from), "{}", output.json);
     ensure!(first.ip("link show eth0")?.contains("02:00:00:00:00:09"));
     ensure!(first.call("ADD", "eth0", &keys, "")?.json == output.json, "ADD is idempotent");
 
     let app = json!({"weftNetwork": "app"});
     for (keys, args, expected) in [
-        (&app, "IP=10.40.1.9", "10.40.1.9"),
-        (&app, "IP=10.40.2.9", "10.40.2.9"),
+        (&app, "IP=10.47.1.9", "10.47.1.9"),
+        (&app, "IP=10.47.2.9", "10.47.2.9"),
         (&json!({"weftNetwork": "absent"}), "", "absent"),
-        (&json!({}), "IP=10.40.1.10", "chooses addresses itself"),
-        (&json!({"runtimeConfig": {"ips": ["10.40.1.10"]}}), "", "chooses addresses itself"),
+        (&json!({}), "IP=10.47.1.10", "chooses addresses itself"),
     ] {
         let output = second.call("ADD", "eth0", keys, args)?;
         ensure!(output.exit == Some(1) && output.message().contains(expected), "{output:?}");
     }
     cluster.node(2).wait_clean(leases, 0)?;
 
-    let args = "IP=10.40.1.10;MAC=02:00:00:00:00:0a";
+    let args = "IP=10.47.1.10;MAC=02:00:00:00:00:0a";
     let output = second.call("ADD", "eth0", &app, args)?.ok("ADD")?;
-    ensure!(output.json["ips"][0]["address"] == "10.40.1.10/32", "{}", output.json);
+    ensure!(output.json["ips"][0]["address"] == "10.47.1.10/32", "{}", output.json);
     second.wait_reach(&fixed)?;
     let check = json!({"weftNetwork": "app", "prevResult": output.json});
     second.call("CHECK", "eth0", &check, args)?.ok("CHECK")?;
-    second.ip("route del 10.40.1.0/24")?;
+    second.ip("route del 10.47.1.0/24")?;
     ensure!(second.call("CHECK", "eth0", &check, args)?.code() == Some(103));
     second.disconnect("eth0", "app")?;
     cluster.node(2).wait_clean(leases, 0)?;
