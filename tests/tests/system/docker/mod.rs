@@ -3,3 +3,5 @@
 mod driver;
 mod hosts;
 mod names;
+mod nomad;
+mod podman;
