@@ -102,6 +102,21 @@ fn a_network_lasts_until_its_last_user_leaves() {
 }
 
 #[test]
+fn only_a_user_gets_addresses_of_an_isolated_network() {
+    let mut log = Log::with_nodes(&["10.32.0.0/16"], 50, 2);
+    log.run(join(1, "app", &["10.32.9.0/24"]));
+    log.claim(1, "10.32.9.9");
+    let claim = Op::Claim { node: node(2), address: ip("10.32.9.99") };
+    let transfer = Op::Transfer { from: node(1), to: node(2), prefix: net("10.32.9.9/32") };
+    for op in [claim, transfer] {
+        assert!(rejection(&mut log, op).contains("which node node2 does not use"));
+    }
+    log.run(Op::Evict { node: node(1) });
+    log.join(1);
+    assert_eq!(granted(&log.claim(1, "10.32.9.9")), ["10.32.9.8/29"], "its own, in quarantine");
+}
+
+#[test]
 fn a_network_stays_while_a_removed_node_may_run_containers_in_it() {
     let mut log = Log::with_nodes(&["10.32.0.0/16"], 50, 2);
     log.run(join(1, "app", &["10.32.9.0/24"]));

@@ -92,8 +92,9 @@ fn remove(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCod
     let text = match &remaining {
         None => format!("the network {name} is deleted"),
         Some(network) if network.users.is_empty() => format!(
-            "no node uses the network {name}, but it stays because a removed node may still run \
-             containers in it; repeat this command after that node's QUARANTINE has passed"
+            "no node uses the network {name}, but it stays because a node that was removed may \
+             still run containers in it; repeat this command on that node if it has rejoined, or \
+             else when its QUARANTINE has passed"
         ),
         Some(network) => format!(
             "this node no longer uses the network {name}; it is still used on {}",

@@ -27,7 +27,7 @@ pub struct Intent {
     pub peers: Arc<BTreeMap<NodeId, PeerIntent>>,
     /// Attachments of this node.
     pub pods: BTreeMap<AttachmentKey, PodIntent>,
-    /// The subnets of the isolated networks that have users or attachments on this node.
+    /// The subnets of the cluster's isolated networks.
     pub isolated: Vec<IsolatedSubnet>,
     /// While true, objects are added and changed but not removed, except those that reject packets.
     /// Set after startup until all peers and leases are known.
@@ -41,6 +41,8 @@ pub struct IsolatedSubnet {
     pub subnet: IpNet,
     /// Whether it is also isolated from everything outside the pod CIDR.
     pub is_internal: bool,
+    /// Whether this node may have containers in it.
+    pub is_local: bool,
 }
 
 /// The routing part of the desired state ([`Intent`]): the pod CIDRs, which node owns which block

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{
     BackendError, ClaimFailed, IpamService, LeaseMetadata, LedgerClient, catch_up,
@@ -65,8 +66,31 @@ impl AddressClaims {
         }
     }
 
-    /// Leases a specific address, acquiring its block first if necessary.
+    /// Fails if all of `prefix` is in a named network, whose addresses only its attachments may get.
+    pub(crate) fn require_default_network(&self, prefix: IpNet) -> Result<(), BackendError> {
+        match self.ledger_client.ledger().network_around(&prefix) {
+            Some((name, _)) => Err(BackendError::BadRequest(format!(
+                "{prefix} is reserved for the named network `{name}`"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Self::lease_specific`], for an address of the default pod network.
     pub(crate) async fn claim_address(
+        &self,
+        key: &AttachmentKey,
+        address: IpAddr,
+        metadata: &LeaseMetadata,
+        timeout: Duration,
+    ) -> Result<(), BackendError> {
+        self.wait_until_joined(timeout).await?;
+        self.require_default_network(address.into())?;
+        self.lease_specific(key, address, metadata, timeout).await
+    }
+
+    /// Leases a specific address, acquiring its block first if necessary.
+    pub(crate) async fn lease_specific(
         &self,
         key: &AttachmentKey,
         address: IpAddr,

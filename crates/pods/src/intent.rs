@@ -46,7 +46,7 @@ pub fn intent<'a>(
     }
 }
 
-/// Returns the subnets that `node` must isolate: those of the networks that it uses. After it was
+/// Returns the subnets of all isolated networks. Those that `node` uses are local. After it was
 /// removed and has rejoined, it may still have leases in others.
 pub(crate) fn isolated_subnets(
     ledger: &Ledger,
@@ -54,15 +54,15 @@ pub(crate) fn isolated_subnets(
     leases: &BTreeMap<AttachmentKey, LeaseInfo>,
 ) -> Vec<IsolatedSubnet> {
     let mut isolated = Vec::new();
-    for (_, network) in ledger.networks() {
+    for (_, network) in
+        ledger.networks().filter(|(_, network)| network.isolation != Isolation::None)
+    {
         let mut addresses = leases.values().flat_map(|lease| &lease.addresses);
-        if network.isolation != Isolation::None
-            && (network.is_used_by(node) || addresses.any(|address| network.contains(*address)))
-        {
-            let is_internal = network.isolation == Isolation::Internal;
-            let subnets = network.subnets.iter();
-            isolated.extend(subnets.map(|&subnet| IsolatedSubnet { subnet, is_internal }));
-        }
+        let is_local =
+            network.is_used_by(node) || addresses.any(|address| network.contains(*address));
+        let is_internal = network.isolation == Isolation::Internal;
+        let subnets = network.subnets.iter();
+        isolated.extend(subnets.map(|&subnet| IsolatedSubnet { subnet, is_internal, is_local }));
     }
     isolated
 }

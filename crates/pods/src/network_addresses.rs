@@ -132,7 +132,7 @@ impl AddressClaims {
             }
             AddressSource::Requested(address) => {
                 let _ = tokio::time::timeout(timeout, self.ipam.wait_admitted()).await;
-                let result = self.claim_address(key, address, metadata, timeout).await;
+                let result = self.lease_specific(key, address, metadata, timeout).await;
                 result.map(|()| address).map_err(|error| self.explain_duplicate(address, error))
             }
         }

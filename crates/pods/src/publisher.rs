@@ -127,8 +127,9 @@ impl IntentPublisher {
             lease.addresses.iter().filter_map(|address| ledger.isolated_network_of(*address));
         networks.any(|(_, network)| {
             let is_internal = network.isolation == Isolation::Internal;
-            let is_published =
-                |&subnet| published.contains(&IsolatedSubnet { subnet, is_internal });
+            let is_published = |&subnet| {
+                published.contains(&IsolatedSubnet { subnet, is_internal, is_local: true })
+            };
             !network.subnets.iter().all(is_published)
         })
     }
@@ -162,8 +163,8 @@ impl IntentPublisher {
     }
 
     /// Passes address lease changes to the data plane, unless the API request that caused them
-    /// already has. Also republishes the full desired state for a while after startup. Never
-    /// returns.
+    /// already has. Also republishes the full desired state for a while after startup, and when the
+    /// named networks change. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         let settling_end = async {
             let mut is_settling = true;
@@ -184,6 +185,18 @@ impl IntentPublisher {
                 }
             }
         };
-        tokio::join!(settling_end, follow_leases);
+        let follow_networks = async {
+            let mut ledgers = self.consensus.subscribe();
+            while ledgers.changed().await.is_ok() {
+                let ledger = ledgers.borrow_and_update().clone();
+                let isolated = self
+                    .ipam
+                    .with_leases(|leases| intent::isolated_subnets(&ledger, self.me, leases));
+                if isolated != lock(&self.state).isolated {
+                    self.publish_intent();
+                }
+            }
+        };
+        tokio::join!(settling_end, follow_leases, follow_networks);
     }
 }

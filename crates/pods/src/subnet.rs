@@ -30,7 +30,7 @@ fn transfer_candidates(
     subnet: IpNet,
     is_eligible: impl Fn(NodeId) -> bool,
 ) -> Vec<(IpAddr, NodeId)> {
-    let network = ledger.network_of(subnet.network()).map(|(_, network)| network);
+    let network = ledger.network_around(&subnet).map(|(_, network)| network);
     let parts = ledger.blocks().filter_map(|block| {
         let shared = if subnet.contains(&block.prefix) {
             Some(block.prefix)
@@ -90,6 +90,8 @@ impl AddressClaims {
         subnet: IpNet,
         timeout: Duration,
     ) -> Result<IpAddr, BackendError> {
+        self.wait_until_joined(timeout).await?;
+        self.require_default_network(subnet)?;
         let family = Family::of_net(&subnet);
         let allocate = || self.allocate_any(id, family, Some(subnet), Duration::ZERO);
         self.acquire_until_allocated(subnet, timeout, allocate).await

@@ -312,7 +312,11 @@ fn claim_status(ledger: &Ledger, me: NodeId, address: IpAddr, now_ms: u64) -> Cl
         Some(quarantine) if quarantine.former_owner != me && quarantine.until_ms > now_ms => {
             ClaimStatus::Lost("it is quarantined after the removal of another node".to_owned())
         }
-        _ => ClaimStatus::Claimable,
+        Some(quarantine) if quarantine.until_ms > now_ms => ClaimStatus::Claimable,
+        _ => match ledger.check_may_own(me, address) {
+            Ok(()) => ClaimStatus::Claimable,
+            Err(why) => ClaimStatus::Lost(why.to_string()),
+        },
     }
 }
 

@@ -180,7 +180,7 @@ impl Pods {
             claims: claims.clone(),
             publisher: publisher.clone(),
         });
-        let networks = Arc::new(Networks::new(&config, claims.clone(), publisher.clone()));
+        let networks = Arc::new(Networks::new(&config, claims.clone()));
         tasks.add(raise_format_for_networks(config.state_dir.clone(), consensus.subscribe()));
 
         let fence_publisher = publisher.clone();

@@ -249,6 +249,7 @@ impl Ledger {
                 Err(Rejection::Quarantined { prefix, until_ms })
             }
             None => {
+                self.check_may_own(node, address)?;
                 self.check_capacity(1)?;
                 let span = self
                     .space
@@ -300,6 +301,7 @@ impl Ledger {
         if !self.space.is_default(part) && self.space.subnet_around(part).is_none() {
             return Err(Rejection::Bad(format!("{prefix} crosses the boundary of a network")));
         }
+        self.check_may_own(to, prefix.addr())?;
         let splits = self.space.split_count(part);
         if splits > 0 {
             self.check_capacity(splits)?;

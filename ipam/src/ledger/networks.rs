@@ -80,7 +80,13 @@ impl Ledger {
 
     /// Returns the named network that contains an address.
     pub fn network_of(&self, address: IpAddr) -> Option<(&str, &Network)> {
-        self.networks().find(|(_, network)| network.contains(address))
+        self.network_around(&address.into())
+    }
+
+    /// Returns the named network that contains all of a prefix.
+    pub fn network_around(&self, prefix: &IpNet) -> Option<(&str, &Network)> {
+        let contains = |network: &Network| network.subnets.iter().any(|net| net.contains(prefix));
+        self.networks().find(|(_, network)| contains(network))
     }
 
     /// Like [`Self::network_of`], but ignores the networks that only reserve addresses.
@@ -136,6 +142,18 @@ impl Ledger {
         let networks = Arc::make_mut(&mut self.networks);
         networks.entry(name.to_owned()).or_insert_with(new).users.insert(user);
         Ok(Outcome::Done)
+    }
+
+    /// Fails if `address` is in an isolated network that `node` does not use. The node would not
+    /// isolate it, and its block would keep the network from being deleted.
+    pub fn check_may_own(&self, node: NodeId, address: IpAddr) -> Result<(), Rejection> {
+        match self.isolated_network_of(address) {
+            Some((name, network)) if !network.is_used_by(node) => Err(Rejection::Network(format!(
+                "{address} is in the network `{name}`, which node {} does not use",
+                self.name_of(node)
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn network_user_count(&self) -> usize {

@@ -13,6 +13,9 @@ use super::spec::AddRule;
 use crate::intent::IsolatedSubnet;
 
 const CHAIN: &str = "isolation";
+const FOREIGN_SOURCE_CHAIN: &str = "isolation-source";
+/// The bridge on which Docker gives its containers a second interface, with their default route.
+const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Adds the isolation rules. They must precede the rules that select packets for the fast path.
 pub(crate) fn add_rules(
@@ -21,20 +24,23 @@ pub(crate) fn add_rules(
     has_direct_routing: bool,
     add: &mut AddRule<'_>,
 ) {
-    if isolated.is_empty() {
+    // A container on one of Docker's bridges, or a host on the LAN, can use any source address, and
+    // can send through any node.
+    if !isolated.is_empty() && !has_direct_routing {
+        add("forward", Rule::default().not_iif_prefix(BRIDGE).jump(FOREIGN_SOURCE_CHAIN));
+        for IsolatedSubnet { subnet, .. } in isolated {
+            add(FOREIGN_SOURCE_CHAIN, of_family(subnet).source(*subnet).verdict(NF_DROP, None));
+        }
+    }
+    let local: Vec<_> = isolated.iter().filter(|network| network.is_local).collect();
+    if local.is_empty() {
         return;
     }
     add("forward", Rule::default().jump(CHAIN));
     let mut add_rule = |rule: Rule, verdict| add(CHAIN, rule.verdict(verdict, None));
-    if !has_direct_routing {
-        // A container on one of Docker's bridges, or a host on the LAN, can use any source address.
-        for IsolatedSubnet { subnet, .. } in isolated {
-            add_rule(of_family(subnet).source(*subnet).not_iif_prefix(BRIDGE), NF_DROP);
-        }
-    }
     add_rule(Rule::default().established(), NFT_RETURN);
     let subnets = |is_internal: bool| {
-        let matching = isolated.iter().filter(move |network| network.is_internal == is_internal);
+        let matching = local.iter().filter(move |network| network.is_internal == is_internal);
         matching.map(|network| network.subnet)
     };
     for subnet in subnets(true) {
@@ -43,6 +49,9 @@ pub(crate) fn add_rules(
     }
     // Published ports and Services are open to all other networks.
     add_rule(Rule::default().was_dnat(), NFT_RETURN);
+    for range in ranges {
+        add_rule(of_family(range).destination(*range).iif(DOCKER_GATEWAY_BRIDGE), NF_DROP);
+    }
     for subnet in subnets(false) {
         add_rule(entering(subnet), NF_DROP);
         for range in ranges.iter().filter(|range| Family::of_net(range) == Family::of_net(&subnet))

@@ -20,7 +20,6 @@ use weft_proto::ledger::{Op, Outcome, Rejection};
 use weft_proto::names::ADD_TIMEOUT;
 
 use crate::claims::AddressClaims;
-use crate::publisher::IntentPublisher;
 use pending_leaves::PendingLeaves;
 
 /// Maximum number of nodes or containers that an error lists.
@@ -33,22 +32,17 @@ pub struct Networks {
     claims: Arc<AddressClaims>,
     ipam: Arc<IpamService>,
     ledger_client: Arc<dyn LedgerClient>,
-    publisher: Arc<IntentPublisher>,
     pending_leaves: PendingLeaves,
     /// Held for writing while this node leaves a network, and for reading while it allocates in one.
     leaving: RwLock<()>,
 }
 
 impl Networks {
-    pub(crate) fn new(
-        config: &Config,
-        claims: Arc<AddressClaims>,
-        publisher: Arc<IntentPublisher>,
-    ) -> Self {
+    pub(crate) fn new(config: &Config, claims: Arc<AddressClaims>) -> Self {
         let (ipam, ledger_client) = (claims.ipam.clone(), claims.ledger_client.clone());
         let pending_leaves =
             PendingLeaves::load(&config.state_dir, claims.me, ledger_client.clone());
-        Self { claims, ipam, ledger_client, publisher, pending_leaves, leaving: RwLock::default() }
+        Self { claims, ipam, ledger_client, pending_leaves, leaving: RwLock::default() }
     }
 
     /// Returns all networks of the cluster, sorted by name.
@@ -124,7 +118,6 @@ impl Networks {
         let op = Op::LeaveNetwork { node, user: user.map(str::to_owned), name: name.to_owned() };
         self.pending_leaves.propose(name, op).await?;
         self.ipam.sync_with_ledger(&self.ledger_client.ledger());
-        self.publisher.publish_intent();
         tracing::info!(network = name, user, "left a network");
         Ok(())
     }

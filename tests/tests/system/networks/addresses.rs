@@ -41,6 +41,10 @@ fn a_network_is_the_same_on_every_node_until_the_last_one_leaves() -> Result {
     }
     expect_error(second, &json!({"name": "app"}), 404, "agent network create app")?;
     create(second, "app")?;
+    for (method, path) in [("POST", "/ip/c/10.47.255.0/24"), ("PUT", "/ip/c/10.47.255.9/24")] {
+        let text = second.request(method, path, b"")?.text();
+        ensure!(text.contains("reserved for the named network `app`"), "{text}");
+    }
     lease(second, "web", &json!({"name": "app"}))?;
     release(second, "web")?;
     wait_for_output(first, "network rm app", 0, &["still used on n2"])?;

@@ -8,7 +8,7 @@ use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_proto::names::LEASES_FILE;
 use weft_tests::stream::SteadyStream;
-use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 use super::{Container, create, is_answered, release, wait_reach};
 use crate::diagnose::wait_for_output;
@@ -51,12 +51,16 @@ impl Receiver {
     }
 }
 
+fn has_isolation_rules(node: &Node) -> Result<bool> {
+    Ok(node.exec(&["nft", "list", "table", "inet", "weft"])?.contains("isolation"))
+}
+
 #[test]
 fn networks_are_isolated_from_each_other_and_from_pods() -> Result {
-    let cluster = Cluster::builder().nodes(2).range(RANGES).start()?;
+    let cluster = Cluster::builder().nodes(3).range(RANGES).start()?;
     // Each member is (network, namespace, an address of each family).
     let mut members: Vec<(&str, Netns, Vec<IpAddr>)> = Vec::new();
-    for node in cluster.nodes() {
+    for node in &cluster.nodes()[..2] {
         for (name, arguments) in [("app", APP), ("other", OTHER), ("back", INTERNAL)] {
             create(node, arguments)?;
             let container = Container::start(node, &json!({"name": name}))?;
@@ -83,13 +87,34 @@ fn networks_are_isolated_from_each_other_and_from_pods() -> Result {
     // Neither a container nor a host on the LAN gets in with an address of the network.
     let ((_, victim, addresses), (_, intruder, _)) = (&members[0], &members[1]);
     let (forged, lan) = (IpAddr::from([10, 47, 1, 200]), cluster.underlay());
-    lan.ip(&format!("route add 10.47.1.0/24 via {}\n", cluster.node(1).plan.address))?;
     let receiver = Receiver::open(victim, addresses[0])?;
     for netns in [intruder, &lan] {
         netns.ip(&format!("address add {forged} dev lo\n"))?;
-        receiver.send_from(netns, forged)?;
+    }
+    receiver.send_from(intruder, forged)?;
+    wait_until("the rules of n3, which uses no network", WAIT_TIMEOUT, || {
+        has_isolation_rules(cluster.node(3))
+    })?;
+    for node in cluster.nodes() {
+        lan.ip(&format!("route replace 10.47.1.0/24 via {}\n", node.plan.address))?;
+        receiver.send_from(&lan, forged)?;
     }
     receiver.expect_only(&peer_of(0).1, peer_of(0).2[0])?;
+
+    // Docker gives a container a second interface, with its default route.
+    let (bridged, node) = (Netns::named(cluster.node(1).sandbox()?.netns), cluster.node(1).netns());
+    node.ip(&format!(
+        "link add docker_gwbridge up type veth peer name eth1 netns {}\n\
+         address add 172.18.0.1/16 dev docker_gwbridge\n",
+        bridged.name()
+    ))?;
+    bridged.ip(
+        "address add 172.18.0.2/16 dev eth1\nlink set eth1 up\nroute add default via 172.18.0.1\n",
+    )?;
+    wait_reach(&bridged, IpAddr::from([172, 18, 0, 1]))?;
+    let receiver = Receiver::open(&members[3].1, members[3].2[0])?;
+    receiver.send_from(&bridged, IpAddr::from([172, 18, 0, 2]))?;
+    receiver.expect_only(&peer_of(3).1, peer_of(3).2[0])?;
 
     // Only a network that is not internal has access to the outside.
     let outside = cluster.node(2).plan.address;
@@ -167,8 +192,11 @@ fn containers_take_the_fast_path_and_outlive_the_lease_journal() -> Result {
     wait_for_output(node, "network rm app", 1, &["containers on this node still use"])?;
     release(node, &server.attachment.key.container_id)?;
     wait_for_output(node, "network rm app", 0, &["still used on n1"])?;
-    wait_until("the isolation rules to be removed", WAIT_TIMEOUT, || {
-        Ok(!node.exec(&["nft", "list", "table", "inet", "weft"])?.contains("isolation"))
-    })
-    .map(drop)
+    release(cluster.node(1), &client.attachment.key.container_id)?;
+    wait_for_output(cluster.node(1), "network rm app", 0, &["is deleted"])?;
+    for node in cluster.nodes() {
+        let are_removed = || Ok(!has_isolation_rules(node)?);
+        wait_until("the isolation rules to be removed", WAIT_TIMEOUT, are_removed)?;
+    }
+    Ok(())
 }
