@@ -21,7 +21,8 @@ use crate::net::{Socket, add_dns_fallback, link_named};
 use crate::netns::Sandbox;
 use crate::warn;
 
-/// Plugins do not learn the servers of `podman run --dns`, so users add this one to their list.
+/// An address at which the resolver always answers. podman does not tell plugins the servers of
+/// `podman run --dns`, so users of that flag list this address first.
 const RESOLVER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 const DRIVER_SOCKET: &str = "/run/docker/plugins/weft.sock";
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -28,7 +28,7 @@ use crate::{read_input, warn};
 
 /// The version of netavark's plugin API.
 const API_VERSION: &str = "1.0.0";
-/// The name under which podman uses a named network.
+/// The user name with which podman is registered in a named network.
 const USER: &str = "podman";
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -82,7 +82,8 @@ fn read_json<T: DeserializeOwned>() -> Result<T, CniError> {
     })
 }
 
-/// Rootless podman runs the plugin as root of a user namespace, and says so in the environment.
+/// Fails under rootless podman. It runs the plugin as root of a user namespace, so only the
+/// environment reveals it.
 fn require_root(get: GetVar<'_>) -> Result<(), CniError> {
     let is_rootless = get("_CONTAINERS_ROOTLESS_UID").is_some_and(|uid| uid != "0");
     if is_rootless || !geteuid().is_root() {

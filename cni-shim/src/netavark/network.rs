@@ -67,7 +67,8 @@ impl Network {
         self.option("dns") != Some("false")
     }
 
-    /// Returns what the agent compares with the existing network, or creates.
+    /// Returns the subnets and the isolation with which this node joins or creates the named
+    /// network.
     pub(super) fn definition(&self) -> JoinNetwork {
         JoinNetwork {
             subnets: self.subnets().map(|subnet| subnet.subnet.trunc()).collect(),

@@ -15,9 +15,10 @@ use weft_proto::api::{
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::{SOCKET_FILE, TOKEN_FILE};
 
-/// Marks the errors of starts that may succeed later. Docker stores them with the container.
+/// The prefix of an error after which a container's start may succeed later. Docker stores the
+/// error with the container, where the driver finds it again.
 pub(crate) const TEMPORARY_FAILURE: &str = "temporary failure";
-/// Timeout of a request that the agent answers on its own.
+/// Timeout of one request to the agent, in addition to any wait for an address.
 pub(crate) const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// [`AttachRequest::network`] in the driver's leases.
 const LEASE_NETWORK: &str = "docker";

@@ -16,7 +16,7 @@ use crate::outage::Outage;
 use crate::state::State;
 
 const AGENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The time that an agent gets for a request, even when the outage's timeout has passed.
+/// Minimum timeout of a request to the agent, even after the outage's deadline.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Driver {

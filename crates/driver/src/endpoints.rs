@@ -169,7 +169,8 @@ impl Driver {
         self.release_lease(&endpoint.key()).await;
     }
 
-    /// Deletes a veth pair, and then frees its lease. An agent that is down does that when it starts.
+    /// Deletes a veth pair, and then frees its lease. If the agent is down, leaves a marker so that
+    /// it frees the lease when it starts.
     pub(crate) async fn release_lease(&self, key: &AttachmentKey) {
         let deleted = self.veths().delete(key);
         if let Err(error) = deleted {

@@ -32,14 +32,14 @@ use crate::validate;
 const DOCKER_PID_FILE: &str = "/run/docker.pid";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(30);
-/// Docker answers an inspection only once the container has started.
+/// Long, because Docker answers an inspection of a starting container only once it has started.
 const API_TIMEOUT_SECS: u64 = 120;
 /// Docker stores a network or an endpoint within this time after the driver has created it.
 const STORE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The API version of Docker 28.0, which introduced `GwAllocCheck`.
 const GATEWAY_CHECK_API_VERSION: (usize, usize) = (1, 48);
 
-/// Runs forever.
+/// Follows dockerd whenever it is running, and reconnects after an error. Never returns.
 pub(crate) async fn run(driver: Arc<Driver>, host: String) {
     let mut last_error = String::new();
     loop {
@@ -171,7 +171,8 @@ impl Engine<'_> {
     }
 
     /// Frees the networks and endpoints that Docker removed while the driver was down, and restores
-    /// the networks that the driver has lost. Returns false if something was too new to be judged.
+    /// the networks that the driver has lost. Returns false if another pass is needed, for example
+    /// because Docker may not have stored a new network or endpoint yet.
     async fn reconcile(&self) -> anyhow::Result<bool> {
         let started = Instant::now();
         let listed = self.docker.list_networks(None).await.context("cannot list the networks")?;
@@ -324,8 +325,8 @@ impl Engine<'_> {
         Ok(listed.into_iter().filter_map(|container| container.id).collect())
     }
 
-    /// Returns `None` if the container is gone, or if Docker cannot describe it. One such container
-    /// must not cost the others their names.
+    /// Inspects a container. Returns `None` if it is gone or Docker cannot describe it, so that one
+    /// such container does not keep the others from getting their names.
     async fn inspect(&self, id: &str) -> anyhow::Result<Option<ContainerInspectResponse>> {
         match if_exists(self.docker.inspect_container(id, None).await) {
             Err(

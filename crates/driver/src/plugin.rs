@@ -106,8 +106,9 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
 /// Answers `RequestPool`, which does not say which network driver will use the pool. No other
 /// driver may get the subnet: a bridge would take over its routes.
 ///
-/// Docker 28 requests a gateway only for other drivers, and that request fails. Earlier versions get
-/// the pool `0.0.0.0/0`, which their own drivers refuse, with the subnet in place of its gateway.
+/// Docker 28 and later request a gateway address only for other network drivers, so the driver
+/// rejects that request. Earlier versions get the pool `0.0.0.0/0`, which Docker's built-in drivers
+/// reject. The gateway field then carries the real subnet to `CreateNetwork`.
 fn pool_reply(request: &RequestPool, engine_checks_gateway: bool) -> anyhow::Result<Value> {
     let subnet = validate::pool(request)?;
     if engine_checks_gateway {

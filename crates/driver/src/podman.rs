@@ -1,5 +1,5 @@
-//! The routes with which the netavark plugin gives podman's containers the resolver. The plugin exits
-//! after each call, so the driver keeps their endpoints.
+//! The HTTP routes through which the netavark plugin starts and stops the resolver for podman's
+//! containers. The plugin exits after each call, so the driver stores their endpoints.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,8 @@ type Reply = Result<StatusCode, (StatusCode, String)>;
 struct Registry {
     resolver: Resolver,
     path: PathBuf,
-    /// Held until the resolver has a change, so that it gets them in the same order as the file.
+    /// Locked until the resolver has applied a change, so that the resolver and the file get the
+    /// changes in the same order.
     endpoints: Mutex<Endpoints>,
 }
 
@@ -43,7 +44,7 @@ pub(crate) async fn router(resolver: Resolver, run_dir: &Path) -> Router {
     Router::new().route("/v1/resolver/{id}", put(attach).delete(detach)).with_state(registry)
 }
 
-/// Keeps these IDs apart from those of Docker's endpoints.
+/// Prefixes a podman endpoint's ID, so that it cannot collide with one of Docker's.
 fn resolver_id(id: &str) -> String {
     format!("podman/{id}")
 }

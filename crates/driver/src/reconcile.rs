@@ -97,8 +97,8 @@ async fn reconcile_users(
     Ok(())
 }
 
-/// Returns the IDs of the Docker networks that are no user of their weft network, and the network
-/// name and user of each of this node's Docker users that has no Docker network.
+/// Compares Docker's networks with this node's users in the ledger. Returns the IDs of the Docker
+/// networks that must be registered as users, and the stale users as (network name, user).
 fn plan_users<'a>(
     desired: &'a BTreeMap<String, Network>,
     actual: &'a [NetworkInfo],

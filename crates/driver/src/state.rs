@@ -29,7 +29,7 @@ pub(crate) struct Network {
     pub isolation: Isolation,
 }
 
-/// Returns the user under which a Docker network keeps its weft network alive.
+/// Returns the user name with which a Docker network is registered in its weft network.
 pub(crate) fn network_user(network_id: &str) -> String {
     format!("{OWNER_PREFIX}{}", short_id(network_id))
 }

@@ -15,9 +15,10 @@ use crate::protocol::{
 };
 use crate::state::Network;
 
-/// The pool of a network without `--subnet`. `CreateNetwork` refuses it, because only that call has
-/// the name with which to suggest a subnet. Docker checks no other pool so little: for one that
-/// overlaps a route, it may ask again forever.
+/// The pool that `RequestPool` returns if `--subnet` is missing. The error is left to
+/// `CreateNetwork`, because only that call has the network's name, which is needed to suggest a
+/// subnet. Any other placeholder might overlap a route, and Docker might then request pools
+/// forever.
 pub(crate) const PLACEHOLDER_POOL: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0));
 /// Options that Docker passes on to the driver, but implements itself.
 const ENGINE_OPTIONS: [&str; 4] = [

@@ -23,8 +23,8 @@ pub(crate) const MAX_REMOTE_NAMES: usize = 131_072;
 pub(crate) type NameList = Arc<[String]>;
 pub(crate) type Records = BTreeMap<IpAddr, NameList>;
 
-/// What another node has sent. It includes records that the ledger does not justify, because this
-/// node's replica may be behind the sender's.
+/// The records that another node has sent. They include addresses that the local ledger does not
+/// assign to that node, because this node's replica may be behind the sender's.
 #[derive(Default)]
 struct PeerRecords {
     /// The session and the sequence number of the last update. `None` if the records are from a file.
@@ -53,7 +53,7 @@ pub(crate) struct Directory {
     merged: VersionedTable<MergedEntry>,
 }
 
-/// Returns false for a network that only reserves addresses in the default pod network.
+/// Returns true if a network's containers can have names. A range of fixed addresses has none.
 fn has_names(network: &Network) -> bool {
     network.isolation != Isolation::None
 }

@@ -121,7 +121,8 @@ impl Names {
         names
     }
 
-    /// Follows the ledger, and while that has a network, the leases, the mesh and the nodes' liveness.
+    /// Updates the directory whenever the ledger changes. While a network can have names, it also
+    /// reacts to changes of the leases, the mesh and the nodes' liveness.
     async fn run(self: Arc<Self>) {
         let (mut ledgers, mut leases) = (self.consensus.subscribe(), self.ipam.watch());
         let (mut views, mut states) = (self.shared.mesh.watch(), self.liveness.subscribe());

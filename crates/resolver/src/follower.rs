@@ -24,7 +24,7 @@ const COOLDOWN: Duration = Duration::from_millis(10);
 /// Enough for the largest table that an agent accepts.
 const MAX_RESPONSE_BYTES: usize = 128 << 20;
 
-/// Follows the table forever, and tells the agent each new `problem`.
+/// Follows the name table forever, and reports each new error in `problem` to the agent.
 pub(crate) async fn run(
     api_socket: PathBuf,
     zone: watch::Sender<Option<Zone>>,

@@ -50,7 +50,8 @@ impl Client {
         Ok(())
     }
 
-    /// Lets the first queries wait in the socket, because forwarding a container's name yields NXDOMAIN.
+    /// Waits for the first request to the agent to end, while queries queue in the socket. If they
+    /// were forwarded instead, the names of containers would get NXDOMAIN.
     async fn wait_for_zone(&mut self) {
         let _ = self.zone.wait_for(Option::is_some).await;
     }

@@ -63,7 +63,7 @@ pub(crate) struct Supervisor {
     mounts: AsyncFd<File>,
     endpoints: BTreeMap<String, Registration>,
     containers: BTreeMap<NamespaceId, Container>,
-    /// Has one task while there are endpoints.
+    /// The task that follows the agent's name table. It runs only while there are endpoints.
     follower: JoinSet<()>,
     zone: watch::Sender<Option<Zone>>,
     problem: watch::Sender<Option<String>>,

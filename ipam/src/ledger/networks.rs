@@ -89,7 +89,7 @@ impl Ledger {
         self.networks().find(|(_, network)| contains(network))
     }
 
-    /// Like [`Self::network_of`], but ignores the networks that only reserve addresses.
+    /// Like [`Self::network_of`], but ignores the ranges of fixed addresses.
     pub fn isolated_network_of(&self, address: IpAddr) -> Option<(&str, &Network)> {
         self.network_of(address).filter(|(_, network)| network.isolation != Isolation::None)
     }
@@ -195,8 +195,9 @@ impl Ledger {
         })
     }
 
-    /// A network outlives its users while any of its addresses is owned or quarantined, because a
-    /// removed node may still run containers in it.
+    /// Unregisters one user on a node, or all of them. The network outlives its users while any of
+    /// its addresses is owned or quarantined, because a removed node may still run containers in
+    /// it.
     pub(super) fn leave_network(
         &mut self,
         node: NodeId,

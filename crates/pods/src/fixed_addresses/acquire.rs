@@ -14,7 +14,8 @@ use super::FixedAddresses;
 use super::rules::{Acquisition, find_rival, plan_acquisition};
 use crate::claims::request_transfer;
 
-/// A rejected command updates this node's ledger, so the next attempt starts from the real owner.
+/// Maximum number of commands for one address. A rejection brings this node's ledger up to date, so
+/// the next attempt starts from the real owner.
 const MAX_ATTEMPTS: usize = 3;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -104,8 +105,8 @@ impl FixedAddresses {
         )))
     }
 
-    /// Fails if the owner's machine may still run. Without its agent, nothing would disconnect a pod
-    /// whose object was deleted by force, and its other pods would not learn the new route.
+    /// Fails if the owner's machine may still be running. While its agent is down, nothing there
+    /// would disconnect a force-deleted pod, or update the route to the address for the other pods.
     async fn require_silent_kernel(
         &self,
         dead_owner: Option<NodeId>,

@@ -25,11 +25,12 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_TTL: Duration = Duration::from_secs(3600);
 const MAX_LISTED_PODS: usize = 5;
 
-/// Is told of each attachment that the fence has disconnected.
+/// A callback for each attachment that the fence has disconnected.
 type Observer = Box<dyn Fn(&AttachmentKey) + Send + Sync>;
 
 /// Disconnects pods by releasing their leases, which removes their routes, their anti-spoofing
-/// entries and their interfaces. It works without a grant, because pods outlive theirs.
+/// entries and their interfaces. It runs even if `FIXED_ADDRESS_RANGES` is empty, because pods keep
+/// their addresses after a range has been withdrawn.
 pub struct Fence {
     me: NodeId,
     ipam: Arc<IpamService>,

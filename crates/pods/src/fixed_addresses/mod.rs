@@ -73,7 +73,7 @@ pub type NodeCheck = Box<dyn Fn(NodeId) -> BoxFuture<'static, bool> + Send + Syn
 pub struct FixedAddresses {
     /// The name of this node.
     pub node_name: String,
-    /// The grants.
+    /// The ranges that `FIXED_ADDRESS_RANGES` grants to namespaces.
     pub ranges: Vec<FixedRange>,
     /// The connections to the other agents.
     pub net: Arc<dyn PeerNet>,

@@ -54,12 +54,13 @@ pub(super) fn other_owner(ledger: &Ledger, me: NodeId, address: IpAddr) -> Optio
 /// How this node becomes the owner of a fixed address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Acquisition {
-    /// This node had it last, unless its ledger is stale. The command fails in that case. Otherwise
-    /// it invalidates the evidence that other nodes have collected so far.
+    /// This node was the last owner, and reassigns the address to itself. The command fails if the
+    /// local ledger is stale. If it succeeds, any `Reassign` that another node has prepared fails.
     Renew(Op),
     /// The owner's agent responds, and knows whether a pod has the address.
     AskOwner(NodeId),
-    /// No agent can confirm that the address is unused, so the command needs evidence of that.
+    /// No agent can confirm that the address is unused. The caller must first check that no other
+    /// Pod object has or requests it, and that the owner's kernel does not answer.
     Take {
         /// Takes the address.
         op: Op,
@@ -68,7 +69,8 @@ pub(super) enum Acquisition {
     },
 }
 
-/// Decides how to acquire `address`. The evidence must be collected after `ledger` was read.
+/// Decides how to acquire `address`. The checks for [`Acquisition::Take`] must run after `ledger`
+/// was read.
 pub(super) fn plan_acquisition(
     ledger: &Ledger,
     me: NodeId,

@@ -16,7 +16,7 @@ use weft_proto::ledger::{Op, Outcome};
 
 /// File in `STATE_DIR` that lists the affected networks. It exists only while there are some.
 const FILE: &str = "leaving-networks.json";
-/// Longer than it takes to replace an unresponsive leader.
+/// Timeout of a proposal. It is longer than it takes to replace an unresponsive leader.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The pending command of each network. It is `None` if an earlier run of the agent proposed it.
