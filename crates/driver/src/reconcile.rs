@@ -78,7 +78,7 @@ async fn reconcile_users(
             Ok(()) => tracing::info!(network = network.name, "joined the network again"),
             Err(error @ AgentError::Unavailable(_)) => return Err(error),
             Err(error) => {
-                problems.push(format!("cannot join the network {}: {error}", network.name))
+                problems.push(format!("cannot join the network {}: {error}", network.name));
             }
         }
     }
