@@ -3,6 +3,7 @@
 # usage: deploy/release/deb.sh FILE ARCH BIN_DIR LICENSES
 #   LICENSES is the file with the third-party licenses
 #   SOURCE=https://github.com/OWNER/weft   the package's homepage
+#   COMPRESSION=none                       much faster than the default, xz
 set -euo pipefail
 package=$(realpath "$1") arch=$2 bin_dir=$(realpath "$3") licenses=$(realpath "$4")
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -47,4 +48,4 @@ Description: multi-host container network for Docker, podman and CNI
  Kubernetes nodes do not need this package: a DaemonSet runs the agent there.
 END
 find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
-dpkg-deb --root-owner-group -Zxz --build "$root" "$package" >/dev/null
+dpkg-deb --root-owner-group -Z"${COMPRESSION:-xz}" --build "$root" "$package" >/dev/null

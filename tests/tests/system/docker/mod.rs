@@ -1,7 +1,9 @@
 //! Docker, podman 5 and Nomad on real container hosts.
 
 mod driver;
+mod faults;
 mod hosts;
 mod names;
 mod nomad;
+mod package;
 mod podman;

@@ -1,0 +1,176 @@
+//! The Debian package with the real binaries, on hosts that run systemd.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use weft_testkit::TempDir;
+use weft_tests::engines::{ENGINE_TIMEOUT, Host, IMAGE};
+use weft_tests::stream::SteadyStream;
+use weft_tests::{Cluster, Result, binaries, manifest, wait_until};
+
+const PACKAGE: &str = "/srv/weft.deb";
+const MAX_COMMANDS_PER_HOST: usize = 4;
+const ALWAYS: [&str; 4] = ["--network", "app", "--restart", "always"];
+
+/// Boots a host on each node, and puts the package at [`PACKAGE`].
+fn start_hosts<const N: usize>() -> Result<(Cluster, [Host; N])> {
+    let scratch = TempDir::new();
+    let package = scratch.join("weft.deb");
+    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let status = Command::new("bash")
+        .arg(manifest::path("deploy/release/deb.sh"))
+        .arg(&package)
+        .arg(architecture)
+        .args([binaries::directory()?, manifest::path("LICENSE")])
+        .env("COMPRESSION", "none")
+        .status()?;
+    ensure!(status.success(), "cannot build the package: {status}");
+    let cluster = Cluster::builder().nodes(N).stopped().start()?;
+    let builders = std::array::from_fn(|index| Host::builder(&cluster, index + 1).systemd());
+    let hosts: [Host; N] = Host::start_together(builders)?;
+    for host in &hosts {
+        fs::copy(&package, host.path(PACKAGE)?)?;
+    }
+    Ok((cluster, hosts))
+}
+
+/// Returns the contents of the code blocks of one language in the manual's quick start.
+fn quick_start_blocks(language: &str) -> Result<String> {
+    let page = manifest::read("docs/docker.md")?;
+    let (_, rest) = page.split_once("## Quick start\n").context("no quick start")?;
+    let section = rest.split("\n## ").next().unwrap_or_default();
+    let fence = format!("```{language}\n");
+    Ok(section.split(&fence).skip(1).filter_map(|block| block.split("```").next()).collect())
+}
+
+#[test]
+fn the_quick_start_connects_a_compose_application_to_its_database() -> Result {
+    let (cluster, hosts) = start_hosts::<2>()?;
+    let local_image = |line: &str| match line.split_once("image:") {
+        Some((indent, _)) => format!("{indent}image: {IMAGE}\n"),
+        None => format!("{line}\n"),
+    };
+    let compose_file: String = quick_start_blocks("yaml")?.lines().map(local_image).collect();
+    let mut commands = quick_start_blocks("sh")?.replace("./weft_VERSION_amd64.deb", PACKAGE);
+    for (node, host) in cluster.nodes().iter().zip(&hosts) {
+        host.write("/root/compose.yaml", &compose_file)?;
+        let example = format!("192.0.2.{}", node.plan.number);
+        commands = commands.replace(&example, &node.plan.address.to_string());
+    }
+    let ssh = format!("ssh {} ", cluster.node(1).plan.address);
+    let mut counts = [0; 2];
+    for line in commands.lines() {
+        let (command, comment) = line.split_once(" #").unwrap_or((line, "host1 host2"));
+        for (index, host) in hosts.iter().enumerate() {
+            if !comment.contains(&format!("host{}", index + 1)) {
+                continue;
+            }
+            counts[index] += 1;
+            if let Some(pipeline) = command.strip_prefix(&ssh) {
+                let (remote, local) = pipeline.split_once('|').context("ssh without a pipe")?;
+                hosts[0].sh(&format!("{remote} >/tmp/piped"))?;
+                fs::copy(hosts[0].path("/tmp/piped")?, host.path("/tmp/piped")?)?;
+                host.sh(&format!("{local} </tmp/piped"))?;
+            } else {
+                host.sh(&format!("cd; {command}"))?;
+            }
+        }
+    }
+    ensure!(counts.iter().all(|count| *count <= MAX_COMMANDS_PER_HOST), "{counts:?}");
+
+    let database = hosts[1].inspect("shop-db-1", "{{.Config.Hostname}}")?;
+    hosts[0].wait_answer("shop-web-1", "db", 80, &database)?;
+    for host in &hosts {
+        wait_until("the status OK", ENGINE_TIMEOUT, || host.sh("agent status").map(|_| true))?;
+    }
+    Ok(())
+}
+
+fn unit_property(host: &Host, unit: &str, property: &str) -> Result<String> {
+    host.exec(&["systemctl", "show", "--value", "--property", property, unit])
+}
+
+/// Starts a single host with the containers `web` and `db`. Only the agent's unit is enabled.
+fn start_single_host() -> Result<(Cluster, Host)> {
+    let (cluster, [host]) = start_hosts()?;
+    host.sh(&format!("dpkg --install {PACKAGE}; systemctl enable --now weft"))?;
+    let state = unit_property(&host, "weft-driver", "ActiveState")?;
+    ensure!(state == "inactive", "the driver is {state} before its first use");
+    host.create_network("app", "10.47.1.0/24", &[])?;
+    host.run("web", &ALWAYS)?;
+    host.run("db", &[&ALWAYS[..], &["--ip", "10.47.1.200"]].concat())?;
+    host.wait_answer("web", "db", 80, "db")?;
+    Ok((cluster, host))
+}
+
+#[test]
+#[ignore = "slow: run by make test-engines"]
+fn the_units_survive_a_crash_an_upgrade_and_a_reboot() -> Result {
+    let (mut cluster, mut host) = start_single_host()?;
+    let complaints =
+        host.sh("systemd-analyze verify weft.service weft-driver.service weft-driver.socket 2>&1")?;
+    ensure!(!complaints.contains("weft"), "{complaints}");
+
+    let at = SocketAddr::new(host.address("db", "app")?, 0);
+    let (web, db) = (host.container_netns("web")?, host.container_netns("db")?);
+    let stream = SteadyStream::start_every(Duration::from_millis(20), &web, &db, at)?;
+    let pids = || ["weft", "weft-driver"].map(|unit| unit_property(&host, unit, "MainPID").ok());
+    let kill = "systemctl kill --signal KILL weft weft-driver".to_owned();
+    for disruption in [kill, format!("dpkg --install {PACKAGE}")] {
+        let before = pids();
+        host.sh(&disruption)?;
+        // The request waits in the socket.
+        host.run("late", &["--network", "app"])?;
+        host.wait_answer("late", "db", 80, "db")?;
+        host.docker(&["rm", "--force", "late"])?;
+        let after = pids();
+        ensure!(before[0] != after[0] && before[1] != after[1], "{disruption}: {after:?}");
+    }
+    stream.stop()?;
+
+    // This target stops all units in the order of a shutdown, but leaves PID 1 running.
+    host.sh("systemctl start --job-mode replace-irreversibly shutdown.target")?;
+    let journal = host.sh("journalctl --sync; journalctl --merge --output cat")?;
+    ensure!(!journal.contains("timed out") && !journal.contains("Unable to connect"), "{journal}");
+    let position = |line| journal.rfind(line).with_context(|| format!("no `{line}`: {journal}"));
+    for stopping in ["Stopping weft.service", "Stopping weft-driver.service"] {
+        ensure!(position("Stopped docker.service")? < position(stopping)?, "{journal}");
+    }
+
+    // The first reboot follows a clean shutdown, and the second is a power cut.
+    for _ in 0..2 {
+        host.reboot(&mut cluster)?;
+        host.wait_dockerd()?;
+        host.wait_answer("web", "10.47.1.200", 80, "db")?;
+    }
+
+    let output = host.sh("dpkg --purge weft 2>&1")?;
+    ensure!(output.contains("Docker still has weft networks (app)"), "{output}");
+    let left = host
+        .sh("find /etc /run/docker/plugins /usr/lib/systemd /var/lib -maxdepth 4 -name 'weft*'")?;
+    ensure!(left.is_empty(), "{left}");
+    ensure!(unit_property(&host, "weft-driver", "MainPID")? == "0");
+    Ok(())
+}
+
+/// dockerd serves its API only after it has tried to start its containers.
+#[test]
+#[ignore = "slow: run by make test-engines"]
+fn docker_starts_even_if_the_agent_or_the_driver_cannot() -> Result {
+    let (mut cluster, mut host) = start_single_host()?;
+    for unit in ["weft", "weft-driver"] {
+        let drop_in = format!("/etc/systemd/system/{unit}.service.d/broken.conf");
+        host.write(&drop_in, "[Service]\nExecStart=\nExecStart=/bin/false\n")?;
+        host.reboot(&mut cluster)?;
+        let waited = wait_until("Docker's API", 3 * ENGINE_TIMEOUT, || {
+            Ok(unit_property(&host, "docker", "ActiveState")? == "active")
+        })?;
+        println!("without {unit}.service, Docker starts after {waited:?}");
+        host.sh(&format!("rm {drop_in}; systemctl daemon-reload; systemctl restart {unit}"))?;
+        host.wait_answer("web", "10.47.1.200", 80, "db")?;
+    }
+    Ok(())
+}
