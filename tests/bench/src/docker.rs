@@ -31,7 +31,7 @@ impl Setup {
         let cluster = Cluster::builder().nodes(2).env("FAST_PATH", fast_path).start()?;
         let hosts = Host::start_all(&cluster)?;
         for host in &hosts {
-            host.create_network(NETWORK, "10.40.0.0/24", &[])?;
+            host.create_network(NETWORK, "10.47.1.0/24", &[])?;
         }
         Self::connect(name, cluster, hosts)
     }
