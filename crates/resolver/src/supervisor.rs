@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use weft_host::text::pluralize;
 
 use crate::namespace::{HostNamespace, Mount, Namespace, NamespaceId};
-use crate::redirect::{self, Redirect};
+use crate::redirect::Redirect;
 use crate::server::Client;
 use crate::zone::Zone;
 use crate::{Endpoint, follower};
@@ -200,7 +200,7 @@ impl Supervisor {
             zone: self.zone.subscribe(),
         };
         let (redirect, all_listeners) =
-            spawn_blocking(move || redirect::install(&namespace, &servers)).await??;
+            spawn_blocking(move || Redirect::install(&namespace, &servers)).await??;
         let mut tasks = JoinSet::new();
         for listeners in all_listeners {
             client.serve(listeners, &mut tasks)?;

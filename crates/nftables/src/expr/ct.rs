@@ -129,6 +129,16 @@ impl Rule {
         expiration.network_order(4).compare(REG, NFT_CMP_GTE, &millis)
     }
 
+    /// Puts the original direction of the packet's connection into a conntrack zone. The rule must run
+    /// before conntrack.
+    pub fn set_original_zone(self, zone: u16) -> Self {
+        self.load_immediate(REG, &zone.to_ne_bytes()).expr("ct", |w| {
+            w.attr_be32(2, NFT_CT_ZONE);
+            w.attr_u8(3, 0);
+            w.attr_be32(4, REG);
+        })
+    }
+
     /// Matches a connection in the default conntrack zone.
     pub fn in_default_zone(self) -> Self {
         self.load_ct(NFT_CT_ZONE).equals(REG, &[0; 2])

@@ -1,6 +1,6 @@
 //! NAT expressions.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weft_proto::Family;
 
@@ -51,6 +51,13 @@ impl Rule {
             w.attr_be32(2, Family::of(address).af_number().into());
             w.attr_be32(3, REG);
         })
+    }
+
+    /// Applies DNAT to this address and port. The rule must also match the family and the protocol.
+    pub fn dnat_to_endpoint(self, endpoint: SocketAddr) -> Self {
+        self.load_immediate(REG, &octets(endpoint.ip()))
+            .load_immediate(REG + 4, &endpoint.port().to_be_bytes())
+            .dnat(Family::of(endpoint.ip()), REG, REG + 4)
     }
 
     /// Applies SNAT to this address, with a random port or ICMP identifier in `first..=last`.

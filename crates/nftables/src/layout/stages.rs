@@ -132,6 +132,8 @@ stages! {
     TakeoverOutput: TAKEOVER, "output", Filter, LOCAL_OUT, CONNTRACK + 1;
     /// Runs after conntrack.
     DnsOutput: DNS, "output", Filter, LOCAL_OUT, -160;
+    /// Exists only in containers in which the kernel forbids stateless NAT. Runs before Docker's DNAT.
+    ResolverDnat: RESOLVER, "output-dnat", Nat, LOCAL_OUT, DNAT - 50;
     /// Runs before the DNAT of kube-proxy.
     ServiceOutput: SERVICES, "output", Nat, LOCAL_OUT, DNAT - 10;
     /// Runs after other software's DNAT.

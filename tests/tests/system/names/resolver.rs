@@ -2,21 +2,28 @@
 
 use std::io::Read;
 use std::net::{IpAddr, TcpStream, UdpSocket};
+use std::process::Command;
 
 use anyhow::ensure;
 use serde_json::json;
+use weft_lab::netns::{self, Netns};
 use weft_proto::Family;
 use weft_proto::api::Reason;
+use weft_tests::background::Background;
 use weft_tests::conditions::{wait_condition, wait_no_condition};
 use weft_tests::dns_client::DnsClient;
 use weft_tests::engines::SiteDns;
 use weft_tests::services::echo::Transport;
-use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 use super::setup::{Driver, LOOPBACK_SERVER, attach, new_namespace, resolve, wait_name};
 use crate::networks::create;
 
 const INTRANET: [u8; 4] = [192, 0, 2, 80];
+/// Like Docker's rules, these keep conntrack and NAT active in a namespace.
+const ENGINE_RULES: &str = "add table ip engine; \
+    add chain ip engine output { type nat hook output priority -100; }; \
+    add rule ip engine output udp dport 53 dnat to ip daddr";
 
 fn start_cluster() -> Result<Cluster> {
     let cluster = Cluster::builder().nodes(1).range("10.32.0.0/12,fd00:32::/104").start()?;
@@ -32,10 +39,7 @@ fn other_names_resolve_on_the_same_socket_whether_or_not_the_driver_runs() -> Re
     site.add("intranet.example", INTRANET.into());
     let db = attach(cluster.node(1), "db", "app", &["db"])?;
     let pod = cluster.node(1).add_pod()?;
-    // Like Docker's rules, this one keeps conntrack and NAT active in the namespace.
-    let nat = "add table ip engine; add chain ip engine output { type nat hook output priority -100; }; \
-               add rule ip engine output udp dport 53 dnat to ip daddr";
-    pod.netns().exec(&["nft", nat])?;
+    pod.netns().exec(&["nft", ENGINE_RULES])?;
     let open = |transport, server| pod.netns().run(|| DnsClient::open(transport, server))?;
     let check_site = |client: &mut DnsClient| -> Result {
         ensure!(resolve(client, "intranet.example")? == [IpAddr::from(INTRANET)]);
@@ -67,6 +71,47 @@ fn other_names_resolve_on_the_same_socket_whether_or_not_the_driver_runs() -> Re
     check_site(&mut udp)?;
     cluster.node_mut(1).start()?;
     wait_name(&mut udp, "db", &db).map(drop)
+}
+
+/// As with `dockerd --userns-remap` and `podman run --userns auto`.
+#[test]
+fn a_container_with_a_user_namespace_gets_names() -> Result {
+    let cluster = start_cluster()?;
+    let (node, site) = (cluster.node(1), SiteDns::start(&cluster)?);
+    site.add("intranet.example", INTRANET.into());
+    let db = attach(node, "db", "app", &["db"])?;
+    let script = "echo ready; exec cat";
+    let process = Background::start(Command::new("unshare").args(["-Un", "sh", "-c", script]))?;
+    process.wait_for("ready")?;
+    let plan = node.sandbox()?;
+    let netns = Netns::named(&plan.netns);
+    netns.delete()?;
+    netns::ip(&[], &format!("netns attach {} {}\n", plan.netns, process.child.id()))?;
+    netns.ip("link set lo up")?;
+    let _pod = Pod::attach(node.shim(), plan)?;
+    netns.exec(&["nft", ENGINE_RULES])?;
+    let open = |transport| netns.run(|| DnsClient::open(transport, site.address()))?;
+    let mut udp = open(Transport::Udp)?;
+    ensure!(resolve(&mut udp, "db")?.is_empty());
+
+    let driver = Driver::start(node)?;
+    driver.serve(&netns, "app", &[site.address()])?;
+    for client in [&mut udp, &mut open(Transport::Tcp)?] {
+        ensure!(resolve(client, "db")? == db[..1]);
+        ensure!(resolve(client, "intranet.example")? == [IpAddr::from(INTRANET)]);
+    }
+    drop(driver);
+    let driver = Driver::start(node)?;
+    // The driver responds only after it has resumed its endpoints.
+    ensure!(driver.request("DELETE", "unknown", "")?.is_success());
+    ensure!(resolve(&mut udp, "db")? == db[..1]);
+
+    ensure!(driver.request("DELETE", &format!("{}-app", netns.name()), "")?.is_success());
+    wait_until("the rules to be removed", WAIT_TIMEOUT, || {
+        Ok(!netns.exec(&["nft", "list", "tables"])?.contains("weft-resolver"))
+    })?;
+    ensure!(resolve(&mut udp, "intranet.example")? == [IpAddr::from(INTRANET)]);
+    Ok(())
 }
 
 #[test]
