@@ -13,6 +13,9 @@ use weft_proto::api::dns::SEARCH_DOMAIN;
 
 use crate::zone::{Zone, strip_domain};
 
+/// Longer messages are forwarded without being parsed. With compression pointers, the time to parse
+/// one grows with the square of its length, and all containers share one thread.
+pub(crate) const MAX_PARSED_QUERY_LEN: usize = 768;
 /// The TTL of all records, in seconds. Clients that cache must notice a stopped container soon.
 const TTL: u32 = 1;
 /// Maximum number of addresses in a response. More replicas than that are sampled.
@@ -76,6 +79,9 @@ pub(crate) fn is_zone_transfer(query: &[u8]) -> bool {
 }
 
 fn parse_query(bytes: &[u8]) -> Option<Message> {
+    if bytes.len() > MAX_PARSED_QUERY_LEN {
+        return None;
+    }
     let message = Message::from_vec(bytes).ok()?;
     (message.metadata.message_type == MessageType::Query).then_some(message)
 }

@@ -22,14 +22,18 @@ mod zone;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 pub use weft_proto::api::dns::ResolverEndpoint as Endpoint;
 
 use crate::supervisor::{Command, Supervisor};
 
+/// How long a container's start or stop waits for the resolver, which then completes the command later.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The address of Docker's embedded DNS server in each container.
 pub const DOCKER_DNS_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 /// Maximum number of DNS servers of one endpoint.
@@ -68,14 +72,15 @@ impl Resolver {
             .send(Command::Attach { id: id.to_owned(), endpoint, reply })
             .ok()
             .context(STOPPED)?;
-        result.await.context(STOPPED)?.map_err(anyhow::Error::msg)
+        let result = timeout(COMMAND_TIMEOUT, result).await.context("the resolver is busy")?;
+        result.context(STOPPED)?.map_err(anyhow::Error::msg)
     }
 
     /// Removes an endpoint, if it exists.
     pub async fn detach(&self, id: &str) {
         let (reply, result) = oneshot::channel();
         if self.0.send(Command::Detach { id: id.to_owned(), reply }).is_ok() {
-            let _ = result.await;
+            let _ = timeout(COMMAND_TIMEOUT, result).await;
         }
     }
 }

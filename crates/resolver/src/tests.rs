@@ -130,6 +130,15 @@ fn unusual_messages_are_left_to_the_server() {
 }
 
 #[test]
+fn long_messages_are_not_parsed() {
+    let (zone, mut bytes) = (replicas(1), query("web.", RecordType::A).to_vec().unwrap());
+    bytes.resize(crate::answer::MAX_PARSED_QUERY_LEN, 0);
+    assert!(respond(&zone, &bytes, Transport::Tcp, 1).is_some());
+    bytes.push(0);
+    assert!(respond(&zone, &bytes, Transport::Tcp, 1).is_none());
+}
+
+#[test]
 fn an_unknown_edns_version_is_rejected() {
     let mut message = query("db", A);
     message.edns.insert(Edns::new()).set_version(1);
