@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::time::Instant;
+use weft_cluster::leases::transfers::NONE_FREE_REASON;
 use weft_cluster::leases::{AllocationGate, BackendError, LeaseMetadata, http_key, now_ms};
 use weft_ipam::is_reserved;
 use weft_ipam::ledger::Ledger;
@@ -131,6 +132,16 @@ impl AddressClaims {
             let next =
                 self.next_subnet_candidate(&ledger, subnet, &tried).filter(|_| !left().is_zero());
             let Some((address, owner)) = next else {
+                let is_full = |why: &String| why.ends_with(NONE_FREE_REASON);
+                if let Some((name, _)) = ledger.network_around(&subnet)
+                    && rejection.as_ref().is_none_or(is_full)
+                    && !left().is_zero()
+                {
+                    return Err(BackendError::NotReady(format!(
+                        "no free address of {subnet} is left in the network `{name}`, except on \
+                         nodes that are down; stop a container, or use a larger subnet"
+                    )));
+                }
                 let why = rejection.unwrap_or(exhausted);
                 return Err(BackendError::NotReady(format!(
                     "no free address of {subnet} was found: {why}; `agent status ipam` shows \

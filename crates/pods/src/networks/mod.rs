@@ -104,8 +104,9 @@ impl Networks {
     /// this node in a network that the node does not use.
     pub async fn leave(&self, name: &str, user: Option<&str>) -> Result<(), BackendError> {
         self.claims.wait_until_joined(ADD_TIMEOUT).await?;
-        let _guard = self.leaving.write().await;
-        self.pending_leaves.resolve(name).await?;
+        self.pending_leaves.commit(name).await?;
+        // The lock is not held while a command waits for a quorum, so other networks keep working.
+        let guard = self.leaving.write().await;
         let (ledger, node) = (self.ledger_client.ledger(), self.claims.me);
         let Some(network) = ledger.network(name) else { return Ok(()) };
         let is_selected = |known: &str| user.is_none_or(|user| user == known);
@@ -116,7 +117,11 @@ impl Networks {
             self.check_no_containers(name, network)?;
         }
         let op = Op::LeaveNetwork { node, user: user.map(str::to_owned), name: name.to_owned() };
-        self.pending_leaves.propose(name, op).await?;
+        self.pending_leaves.record(name, op)?;
+        drop(guard);
+        if let Outcome::Rejected(rejection) = self.pending_leaves.commit(name).await? {
+            return Err(BackendError::Conflict(rejection.to_string()));
+        }
         self.ipam.sync_with_ledger(&self.ledger_client.ledger());
         tracing::info!(network = name, user, "left a network");
         Ok(())
@@ -142,9 +147,14 @@ impl Networks {
         name: &str,
     ) -> Result<RwLockReadGuard<'_, ()>, BackendError> {
         self.claims.wait_until_joined(ADD_TIMEOUT).await?;
-        let guard = self.leaving.read().await;
-        self.pending_leaves.resolve(name).await?;
-        Ok(guard)
+        loop {
+            let guard = self.leaving.read().await;
+            if !self.pending_leaves.may_free_blocks(name) {
+                return Ok(guard);
+            }
+            drop(guard);
+            self.pending_leaves.commit(name).await?;
+        }
     }
 }
 

@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
 use weft_cluster::leases::{BackendError, LedgerClient};
-use weft_host::files;
+use weft_host::{files, lock};
 use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Op, Outcome};
 
@@ -41,43 +40,48 @@ impl PendingLeaves {
         Self { path, me, ledger_client, commands: Mutex::new(commands) }
     }
 
-    /// Records a command that leaves the network `name`, and waits for its outcome.
-    pub(super) async fn propose(&self, name: &str, op: Op) -> Result<(), BackendError> {
-        {
-            let mut commands = self.commands.lock().await;
-            commands.insert(name.to_owned(), Some((self.ledger_client.next_request(), op)));
-            if let Err(error) = self.save(&commands) {
-                commands.remove(name);
-                return Err(error);
-            }
+    /// Records a command that leaves the network `name`. [`Self::commit`] proposes it.
+    pub(super) fn record(&self, name: &str, op: Op) -> Result<(), BackendError> {
+        let mut commands = lock(&self.commands);
+        if commands.contains_key(name) {
+            return Err(still_leaving_error(name, "another request is in progress"));
         }
-        match self.commit(name).await? {
-            Outcome::Rejected(rejection) => Err(BackendError::Conflict(rejection.to_string())),
-            _ => Ok(()),
+        commands.insert(name.to_owned(), Some((self.ledger_client.next_request(), op)));
+        self.save(&commands).inspect_err(|_| drop(commands.remove(name)))
+    }
+
+    /// Returns true if a pending command may remove this node's last user of the network.
+    pub(super) fn may_free_blocks(&self, name: &str) -> bool {
+        match lock(&self.commands).get(name) {
+            None => false,
+            Some(Some((_, Op::LeaveNetwork { user: Some(leaving), .. }))) => {
+                let ledger = self.ledger_client.ledger();
+                let mut users =
+                    ledger.network(name).into_iter().flat_map(|network| network.users_on(self.me));
+                users.all(|user| user == leaving)
+            }
+            Some(_) => true,
         }
     }
 
     /// Waits until the local ledger reflects the network's pending command, if there is one.
-    pub(super) async fn resolve(&self, name: &str) -> Result<(), BackendError> {
-        self.commit(name).await.map(drop)
-    }
-
-    async fn commit(&self, name: &str) -> Result<Outcome, BackendError> {
-        let Some(command) = self.commands.lock().await.get(name).cloned() else {
+    pub(super) async fn commit(&self, name: &str) -> Result<Outcome, BackendError> {
+        let Some(command) = lock(&self.commands).get(name).cloned() else {
             return Ok(Outcome::Done);
         };
         // Any command of this run makes the requests of earlier runs stale.
-        let no_op = || Op::Release { node: self.me, prefixes: Vec::new() };
-        let (request, op) = command.unwrap_or_else(|| (self.ledger_client.next_request(), no_op()));
+        let no_op = Op::Release { node: self.me, prefixes: Vec::new() };
+        let (request, op) =
+            command.clone().unwrap_or_else(|| (self.ledger_client.next_request(), no_op));
         let result = self.ledger_client.propose(request, op, PROPOSAL_TIMEOUT).await;
-        let (_, outcome) = result.map_err(|why| {
-            BackendError::NotReady(format!(
-                "this node is still leaving the network `{name}`: {why}"
-            ))
-        })?;
-        let mut commands = self.commands.lock().await;
-        commands.remove(name);
-        self.save(&commands).map(|()| outcome)
+        let (_, outcome) = result.map_err(|why| still_leaving_error(name, &why))?;
+        let mut commands = lock(&self.commands);
+        // A concurrent call may have finished first, and a newer command may have followed.
+        if commands.get(name) == Some(&command) {
+            commands.remove(name);
+            self.save(&commands)?;
+        }
+        Ok(outcome)
     }
 
     fn save(&self, commands: &Commands) -> Result<(), BackendError> {
@@ -89,4 +93,8 @@ impl PendingLeaves {
         let path = self.path.display();
         result.map_err(|error| BackendError::Internal(format!("cannot write {path}: {error}")))
     }
+}
+
+fn still_leaving_error(name: &str, why: &str) -> BackendError {
+    BackendError::NotReady(format!("this node is still leaving the network `{name}`: {why}"))
 }

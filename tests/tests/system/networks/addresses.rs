@@ -95,6 +95,8 @@ fn without_a_quorum_a_node_leases_from_its_blocks_unless_it_is_leaving() -> Resu
     let node = cluster.node(1);
     create(node, "kept --subnet 10.47.1.0/24")?;
     create(node, "left --subnet 10.47.2.0/24")?;
+    let user = "/v1/networks/kept/users/other";
+    ensure!(node.request("PUT", user, br#"{"isolation": "isolated"}"#)?.is_success());
     for network in [&kept, &left] {
         lease(node, "first", network)?;
         release(node, "first")?;
@@ -105,6 +107,7 @@ fn without_a_quorum_a_node_leases_from_its_blocks_unless_it_is_leaving() -> Resu
 
     let node = cluster.node(1);
     create(node, "kept --subnet 10.47.1.0/24")?;
+    ensure!(node.request("DELETE", user, b"")?.code == 503);
     lease(node, "second", &kept)?;
     let pending_file = node.spec().state_dir().join("leaving-networks.json");
     let response = node.request("DELETE", "/v1/networks/left", b"")?;
@@ -118,6 +121,7 @@ fn without_a_quorum_a_node_leases_from_its_blocks_unless_it_is_leaving() -> Resu
     cluster.wait_ready()?;
     wait_for_output(cluster.node(1), "network create left --subnet 10.47.2.0/24", 0, &[])?;
     lease(cluster.node(1), "third", &left)?;
+    lease(cluster.node(1), "fourth", &kept)?;
     ensure!(!pending_file.exists());
     Ok(())
 }
