@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use weft_proto::api::named_networks::check_dns_name;
+use weft_proto::api::named_networks::{MAX_NAMES_PER_ATTACHMENT, check_dns_name};
 use weft_proto::api::{NetworkRequest, PortMapping};
 use weft_proto::cni::{CniError, CniResult, Command, Env, code, network_request};
 
@@ -78,7 +78,8 @@ impl Container {
             .chain(options.aliases.iter().flatten())
             .filter(|name| self.network.has_dns() && check_dns_name(name).is_ok())
             .map(|name| name.to_ascii_lowercase())
-            .filter(|name| seen.insert(name.clone()));
+            .filter(|name| seen.insert(name.clone()))
+            .take(MAX_NAMES_PER_ATTACHMENT);
         Ok(NetworkRequest { names: names.collect(), ..request })
     }
 

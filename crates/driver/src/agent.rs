@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use weft_http::{Request, Response};
+use weft_proto::api::named_networks::DOCKER_LEASE_NETWORK;
 use weft_proto::api::{
     ApiError, AttachRequest, Attachment, JoinNetwork, LeaseInfo, NetworkInfo, NetworkRequest,
     Readiness, TOKEN_HEADER,
@@ -20,8 +21,6 @@ use weft_proto::names::{SOCKET_FILE, TOKEN_FILE};
 pub(crate) const TEMPORARY_FAILURE: &str = "temporary failure";
 /// Timeout of one request to the agent, in addition to any wait for an address.
 pub(crate) const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// [`AttachRequest::network`] in the driver's leases.
-const LEASE_NETWORK: &str = "docker";
 
 /// Why a request to the agent failed.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +56,7 @@ impl Agent {
             args: BTreeMap::new(),
             port_mappings: Vec::new(),
             wait_ms: u64::try_from(wait.as_millis()).ok(),
-            network: Some(LEASE_NETWORK.to_owned()),
+            network: Some(DOCKER_LEASE_NETWORK.to_owned()),
             named_network: Some(network),
         };
         let timeout = wait + LOCAL_TIMEOUT;

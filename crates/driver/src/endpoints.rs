@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 use ipnet::IpNet;
 use weft_cni_shim::{HostVeths, write_release_marker};
 use weft_proto::Family;
@@ -34,6 +34,12 @@ impl Driver {
             // An earlier start with this MAC was interrupted.
             self.release(&endpoint).await;
             endpoint = Endpoint::new(&network_id, mac);
+        }
+        if let Some(address) = wanted.filter(|address| self.is_reserved(*address)) {
+            // If that start was interrupted, its reservation expires, and this one is repeated.
+            self.start_failed.store(true, Relaxed);
+            self.release(&endpoint).await;
+            bail!("{TEMPORARY_FAILURE}: {address} is reserved for a container that is starting");
         }
         let lease = NetworkRequest {
             family: Some(family),
@@ -217,6 +223,11 @@ impl Driver {
             known.id.is_none() && known.mac == mac && known.addresses.iter().all(in_network)
         };
         self.state().take_endpoint(matches).unwrap_or_else(|| Endpoint::new(network_id, mac))
+    }
+
+    fn is_reserved(&self, address: IpAddr) -> bool {
+        let reserves = |held: &Endpoint| held.id.is_none() && held.addresses.contains(&address);
+        self.state().endpoints().iter().any(reserves)
     }
 
     fn network_with_subnet(&self, subnet: IpNet) -> anyhow::Result<(String, Network)> {

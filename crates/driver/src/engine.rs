@@ -31,6 +31,7 @@ use crate::validate;
 /// Exists while dockerd runs, unless `--pidfile` names another file.
 const DOCKER_PID_FILE: &str = "/run/docker.pid";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const NAMES_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(30);
 /// Long, because Docker answers an inspection of a starting container only once it has started.
 const API_TIMEOUT_SECS: u64 = 120;
@@ -84,7 +85,9 @@ impl Engine<'_> {
         let checks = (version.major_version, version.minor_version) >= GATEWAY_CHECK_API_VERSION;
         self.driver.engine_checks_gateway.store(checks, Relaxed);
         tracing::info!(api = %version, "connected to Docker");
-        let repair = async { tokio::try_join!(self.catch_up(), self.repeat_restarts()) };
+        let repair = async {
+            tokio::try_join!(self.catch_up(), self.repeat_restarts(), self.retry_missing_names())
+        };
         tokio::select! {
             result = self.follow_events() => result,
             result = repair => result.map(drop),
@@ -146,6 +149,22 @@ impl Engine<'_> {
                 return Ok(());
             }
             tokio::time::sleep(STORE_GRACE_PERIOD).await;
+        }
+    }
+
+    /// Inspects the containers again while one lacks its names, because its inspection has failed.
+    async fn retry_missing_names(&self) -> anyhow::Result<()> {
+        let is_overdue = |endpoint: &Endpoint| {
+            endpoint.sandbox.is_some()
+                && endpoint.names.is_empty()
+                && endpoint.is_older_than(NAMES_RETRY_INTERVAL)
+        };
+        loop {
+            tokio::time::sleep(NAMES_RETRY_INTERVAL).await;
+            let has_overdue = self.driver.state().endpoints().iter().any(is_overdue);
+            if has_overdue {
+                self.learn_all_names().await?;
+            }
         }
     }
 

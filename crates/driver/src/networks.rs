@@ -45,7 +45,11 @@ impl Driver {
         if let Some(existing) = known.iter().find(|existing| existing.name == network.name) {
             let flags: Vec<_> =
                 existing.subnets.iter().map(|net| format!("--subnet {net}")).collect();
-            return anyhow!("add {}, as on the other hosts in {}", flags.join(" "), network.name);
+            return anyhow!(
+                "add {}, as on the other hosts in the network {}",
+                flags.join(" "),
+                network.name
+            );
         }
         // The agent refuses to create a network without subnets, and names a free one.
         let network = Network { subnets: Vec::new(), ..network };

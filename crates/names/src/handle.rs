@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use weft_api::backend::NameBackend;
 use weft_cluster::consensus::ConsensusHandle;
-use weft_cluster::leases::IpamService;
+use weft_cluster::leases::{IpamService, now_ms};
 use weft_host::lock;
 use weft_host::paced_file::PacedFile;
 use weft_host::pending_tasks::PendingTasks;
@@ -16,7 +16,8 @@ use weft_mesh::MeshHandle;
 use weft_mesh::net::{BoxFuture, PeerNet, Service};
 use weft_overlay::liveness::{Liveness, gone_nodes};
 use weft_proto::api::dns::{FOLLOW_TIMEOUT, FollowNames, NameChanges, NameRecord};
-use weft_proto::api::{Condition, Health, Reason};
+use weft_proto::api::named_networks::DOCKER_LEASE_NETWORK;
+use weft_proto::api::{Condition, Health, LeaseInfo, Reason};
 use weft_proto::frame::Message;
 use weft_proto::wire::dns::NameUpdate;
 
@@ -25,6 +26,9 @@ use crate::exchange::{Senders, UpdateService};
 use crate::shared::Shared;
 use crate::store;
 
+/// How long a Docker container may lack names before that is reported. The lease of an interrupted
+/// start has none, and is freed within this time.
+const DOCKER_NAMES_GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// How long named containers may lack a resolver before that is reported.
 const RESOLVER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The bounds of the pause after each write of the other nodes' records.
@@ -190,7 +194,12 @@ impl Names {
 
     /// Returns the current health condition.
     pub fn condition(&self) -> Option<Condition> {
-        let problems = [self.resolver_problem(), self.delivery_problem(), self.limit_problem()];
+        let problems = [
+            self.docker_problem(),
+            self.resolver_problem(),
+            self.delivery_problem(),
+            self.limit_problem(),
+        ];
         let problems = Vec::from_iter(problems.into_iter().flatten());
         (!problems.is_empty()).then(|| {
             Condition::new(
@@ -199,6 +208,20 @@ impl Names {
                 format!("container names: {}", problems.join("; ")),
                 "see `agent explain NamesUnavailable`",
             )
+        })
+    }
+
+    fn docker_problem(&self) -> Option<String> {
+        if !lock(&self.shared.directory).is_in_use() {
+            return None;
+        }
+        let now_ms = now_ms();
+        let count = self.ipam.with_leases(|leases| {
+            leases.values().filter(|lease| lacks_docker_names(lease, now_ms)).count()
+        });
+        (count > 0).then(|| {
+            let containers = pluralize(count, "container");
+            format!("weft-driver has not learned the names of {containers} from Docker's API")
         })
     }
 
@@ -232,6 +255,14 @@ impl Names {
     }
 }
 
+/// Returns true if a lease is that of a Docker container whose names are overdue.
+fn lacks_docker_names(lease: &LeaseInfo, now_ms: u64) -> bool {
+    let age = Duration::from_millis(now_ms.saturating_sub(lease.since_ms));
+    lease.network.as_deref() == Some(DOCKER_LEASE_NETWORK)
+        && lease.names.is_empty()
+        && age > DOCKER_NAMES_GRACE_PERIOD
+}
+
 impl NameBackend for Names {
     fn list(&self) -> Vec<NameRecord> {
         lock(&self.shared.directory).changes_since(None).records
@@ -246,5 +277,32 @@ impl NameBackend for Names {
             }
             lock(&self.shared.directory).changes_since(request.after)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::attachment::AttachmentKey;
+
+    use super::*;
+
+    #[test]
+    fn only_an_old_docker_lease_without_names_is_reported() {
+        let lease = |network: &str, names: &[&str]| LeaseInfo {
+            key: AttachmentKey { container_id: "c".into(), ifname: "eth0".into() },
+            addresses: Vec::new(),
+            pod: None,
+            uid: None,
+            since_ms: 1_000,
+            host_ifname: String::new(),
+            port_mappings: Vec::new(),
+            network: Some(network.to_owned()),
+            mac: None,
+            names: names.iter().map(ToString::to_string).collect(),
+        };
+        assert!(lacks_docker_names(&lease("docker", &[]), 200_000));
+        assert!(!lacks_docker_names(&lease("docker", &[]), 100_000));
+        assert!(!lacks_docker_names(&lease("docker", &["db"]), 200_000));
+        assert!(!lacks_docker_names(&lease("weft", &[]), 200_000));
     }
 }

@@ -11,6 +11,9 @@ pub use crate::ledger::Isolation;
 /// Maximum number of DNS names of one attachment.
 pub const MAX_NAMES_PER_ATTACHMENT: usize = 16;
 
+/// [`AttachRequest::network`](super::AttachRequest::network) of the leases of Docker's containers.
+pub const DOCKER_LEASE_NETWORK: &str = "docker";
+
 /// Maximum length of a DNS name without the trailing dot (RFC 1035).
 const MAX_DNS_NAME_LEN: usize = 253;
 const MAX_DNS_LABEL_LEN: usize = 63;
