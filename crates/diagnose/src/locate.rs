@@ -44,7 +44,7 @@ pub(crate) fn locate(diagnostics: &Diagnostics, name: &str) -> Vec<LocateResult>
             None => found.push(LocateResult { pod, addresses }),
             // A container's named networks are equally important.
             Some(known) if lease.pod.is_none() && !lease.names.is_empty() => {
-                known.addresses.extend(addresses)
+                known.addresses.extend(addresses);
             }
             // If a pod has several interfaces, use the first. The others can be selected by address.
             Some(_) => {}

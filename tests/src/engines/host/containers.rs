@@ -1,5 +1,6 @@
 //! Shortcuts for the commands of Docker and podman.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
@@ -90,8 +91,7 @@ impl Host {
 
     /// Connects from a Docker container to a name or an address, and returns the hostname with which
     /// the server answers.
-    pub fn ask(&self, container: &str, target: impl ToString, port: u16) -> Result<String> {
-        let target = target.to_string();
+    pub fn ask(&self, container: &str, target: impl Display, port: u16) -> Result<String> {
         let script = format!("timeout 15 nc -w 3 {target} {port} -e sh -c 'cat >&3' 3>&1");
         let answer = self.docker(&["exec", container, "sh", "-c", &script])?;
         ensure!(!answer.is_empty(), "{container} got no answer from {target}, port {port}");
@@ -102,11 +102,10 @@ impl Host {
     pub fn wait_answer(
         &self,
         container: &str,
-        target: impl ToString,
+        target: impl Display,
         port: u16,
         hostname: &str,
     ) -> Result<()> {
-        let target = target.to_string();
         wait_until(
             &format!("{hostname} to answer {container} at {target}"),
             ENGINE_TIMEOUT / 2,
