@@ -99,7 +99,7 @@ impl Network {
             return Err(error.details(format!("its options are {}", OPTIONS.join(", "))));
         }
         match (self.option("dns"), self.weft_name()) {
-            (_, "") => Err(invalid("the option name is empty".to_owned())),
+            (_, "") => Err(invalid("-o name is empty".to_owned())),
             (None | Some("true" | "false"), _) => Ok(()),
             (Some(dns), _) => Err(invalid(format!("the option dns={dns} is not true or false"))),
         }
@@ -119,7 +119,7 @@ impl Network {
         let error = invalid(format!("network {:?} has no IPv6 subnet", self.weft_name()));
         Err(error.details(match existing {
             Some(_) => "remove --ipv6",
-            None => "add --subnet with a part of weft's IPv6 range (IPALLOC_RANGE)",
+            None => "add --subnet with a part of the IPv6 pod CIDR (IPALLOC_RANGE)",
         }))
     }
 

@@ -131,7 +131,7 @@ fn unusual_messages_are_left_to_the_server() {
 
 #[test]
 fn long_messages_are_not_parsed() {
-    let (zone, mut bytes) = (replicas(1), query("web.", RecordType::A).to_vec().unwrap());
+    let (zone, mut bytes) = (replicas(1), query("web", A).to_vec().unwrap());
     bytes.resize(crate::answer::MAX_PARSED_QUERY_LEN, 0);
     assert!(respond(&zone, &bytes, Transport::Tcp, 1).is_some());
     bytes.push(0);
