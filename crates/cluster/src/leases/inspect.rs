@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+use weft_ipam::usable_count_in;
 use weft_proto::Family;
 
 use super::{IpamService, now_ms};
@@ -11,7 +13,7 @@ use super::{IpamService, now_ms};
 pub struct AddressCounts {
     pub owned: u64,
     pub free: u64,
-    /// Leased addresses in this node's blocks, outside named networks.
+    /// Leased addresses in this node's blocks.
     pub leased: u64,
     /// Number of withheld prefixes.
     pub withheld: usize,
@@ -20,7 +22,7 @@ pub struct AddressCounts {
 }
 
 impl IpamService {
-    /// Returns the breakdown of this node's IPv4 addresses.
+    /// Returns the breakdown of this node's IPv4 addresses outside named networks.
     pub fn address_counts(&self) -> AddressCounts {
         let state = self.lock();
         let foreign = state.table.foreign_leases();
@@ -29,8 +31,11 @@ impl IpamService {
                 && !state.table.subnets().any(|subnet| subnet.contains(*address))
         };
         let held = state.table.iter().flat_map(|(_, addresses)| addresses);
+        let is_named = |block: &IpNet| state.table.subnets().any(|subnet| subnet.contains(block));
+        let named = state.table.blocks().filter(|block| block.addr().is_ipv4() && is_named(block));
+        let named: u128 = named.map(|block| usable_count_in(state.table.ranges(), &block)).sum();
         AddressCounts {
-            owned: state.table.owned_count(Family::V4),
+            owned: state.table.owned_count(Family::V4) - named as u64,
             free: state.table.free_count(Family::V4),
             leased: held.filter(is_counted).count() as u64,
             withheld: state.table.withheld().count(),
