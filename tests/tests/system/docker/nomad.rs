@@ -9,27 +9,40 @@ use weft_tests::{Cluster, Result, WAIT_TIMEOUT, manifest, wait_until};
 
 use super::podman::ask_from;
 
-/// The allowlist keeps Nomad from probing the metadata services of clouds, Consul and Vault.
-const SETTINGS: &str = r#"
+const COMMON_SETTINGS: &str = r#"
 disable_update_check = true
-data_dir = "/var/lib/nomad"
 bind_addr = "127.0.0.1"
 advertise {
   http = "127.0.0.1"
   rpc  = "127.0.0.1"
   serf = "127.0.0.1"
 }
-server {
-  enabled          = true
-  bootstrap_expect = 1
-}
 consul {
   auto_advertise   = false
   server_auto_join = false
   client_auto_join = false
 }
+"#;
+
+/// The server is a process of its own. If a client restarts together with its only server, it may
+/// fail to register its services before the election, and then replaces their allocations.
+const SERVER_SETTINGS: &str = r#"
+data_dir = "/var/lib/nomad-server"
+server {
+  enabled          = true
+  bootstrap_expect = 1
+}
+"#;
+
+/// The allowlist keeps Nomad from probing the metadata services of clouds, Consul and Vault.
+const CLIENT_SETTINGS: &str = r#"
+data_dir = "/var/lib/nomad"
+ports {
+  http = 4656
+}
 client {
   enabled = true
+  servers = ["127.0.0.1:4647"]
   cpu_total_compute = 2000
   network_interface = "eth0"
   options = {
@@ -57,15 +70,28 @@ fn code_blocks(page: &str, language: &str) -> Result<Vec<String>> {
 fn install_nomad(host: &Host) -> Result {
     let command = r#"CMD ["sleep", "3600"]"#;
     host.docker(&["import", "--change", command, "/var/lib/image.tar", "localhost/pause:1"])?;
-    host.write("/etc/nomad.d/test.hcl", SETTINGS)?;
+    host.write("/etc/nomad-server.hcl", format!("{COMMON_SETTINGS}{SERVER_SETTINGS}"))?;
+    host.write("/etc/nomad.d/test.hcl", format!("{COMMON_SETTINGS}{CLIENT_SETTINGS}"))?;
     host.write("/etc/nomad.d/weft.hcl", &code_blocks("docs/nomad.md", "hcl")?[0])
 }
 
 fn start_nomad(host: &Host) -> Result {
+    host.start_daemon("nomad-server", &["nomad", "agent", "-config", "/etc/nomad-server.hcl"])?;
+    let has_leader = || host.exec(&["nomad", "node", "status"]).map(|_| true);
+    wait_until("Nomad's server", ENGINE_TIMEOUT, has_leader)
+        .with_context(|| host.log("nomad-server"))?;
+    start_client(host)
+}
+
+fn start_client(host: &Host) -> Result {
+    let registrations = || host.log("nomad").matches("node registration complete").count();
+    let before = registrations();
     let conflist = host.path("/etc/cni/net.d/10-weft.conflist")?;
     wait_until("the agent's conflist", WAIT_TIMEOUT, || Ok(conflist.is_file()))?;
     host.start_daemon("nomad", &["nomad", "agent", "-config", "/etc/nomad.d"])?;
-    let is_ready = || Ok(host.exec(&["nomad", "node", "status"])?.contains("ready"));
+    let is_ready = || {
+        Ok(registrations() > before && host.exec(&["nomad", "node", "status"])?.contains("ready"))
+    };
     wait_until("Nomad's client", ENGINE_TIMEOUT, is_ready).with_context(|| host.log("nomad"))?;
     Ok(())
 }
@@ -147,7 +173,7 @@ fn an_allocation_survives_a_restart_of_nomad_and_is_replaced_after_a_reboot() ->
     run_job(&host, "web", &code_blocks("docs/nomad.md", "hcl")?[1])?;
     let hostname = wait_published(&cluster, 8080)?;
     host.stop_daemon("nomad")?;
-    start_nomad(&host)?;
+    start_client(&host)?;
     ensure!(wait_published(&cluster, 8080)? == hostname, "the allocation was replaced");
 
     host.reboot(&mut cluster)?;
