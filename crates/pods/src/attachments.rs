@@ -62,7 +62,7 @@ impl Attachments {
             Some(network) => Some(self.networks.prevent_leaving(&network.name).await?),
             None => None,
         };
-        let held = self.ipam.lease(key).map(|lease| lease.addresses).unwrap_or_default();
+        let held = self.ipam.addresses(key);
         let (mut sources, subnets) = self.address_sources(&request, &held)?;
         self.release_old_sandboxes(key, &metadata).await;
         let timeout = request.wait_ms.map_or(names::ADD_TIMEOUT, Duration::from_millis);

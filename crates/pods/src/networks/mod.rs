@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::sync::{RwLock, RwLockReadGuard};
 use weft_api::backend::NetworkBackend;
-use weft_cluster::leases::{BackendError, IpamService, LedgerClient};
+use weft_cluster::leases::BackendError;
 use weft_cluster::ledger_client::propose_for_operator;
 use weft_config::Config;
 use weft_host::text::join_first;
@@ -30,8 +30,6 @@ const SUGGESTED_HOST_BITS: [u8; 3] = [8, 6, 4];
 /// Registers and unregisters this node's users of named networks.
 pub struct Networks {
     claims: Arc<AddressClaims>,
-    ipam: Arc<IpamService>,
-    ledger_client: Arc<dyn LedgerClient>,
     pending_leaves: PendingLeaves,
     /// Held for writing while this node leaves a network, and for reading while it allocates in one.
     leaving: RwLock<()>,
@@ -39,25 +37,14 @@ pub struct Networks {
 
 impl Networks {
     pub(crate) fn new(config: &Config, claims: Arc<AddressClaims>) -> Self {
-        let (ipam, ledger_client) = (claims.ipam.clone(), claims.ledger_client.clone());
         let pending_leaves =
-            PendingLeaves::load(&config.state_dir, claims.me, ledger_client.clone());
-        Self { claims, ipam, ledger_client, pending_leaves, leaving: RwLock::default() }
-    }
-
-    /// Returns all networks of the cluster, sorted by name.
-    pub fn list(&self) -> Result<Vec<NetworkInfo>, BackendError> {
-        let ledger = self.ledger_client.ledger();
-        if ledger.cluster().is_none() {
-            let why = "this node has not joined the cluster yet; `agent status` says why";
-            return Err(BackendError::NotReady(why.to_owned()));
-        }
-        Ok(ledger.networks().map(|(name, network)| describe(&ledger, name, network)).collect())
+            PendingLeaves::load(&config.state_dir, claims.me, claims.ledger_client.clone());
+        Self { claims, pending_leaves, leaving: RwLock::default() }
     }
 
     /// Registers a user on this node, and creates the network if it does not exist. Needs a quorum
     /// only if that changes the ledger.
-    pub async fn join(
+    async fn join(
         &self,
         name: &str,
         user: &str,
@@ -65,7 +52,7 @@ impl Networks {
     ) -> Result<NetworkInfo, BackendError> {
         check_network_name(name).map_err(BackendError::BadRequest)?;
         let _guard = self.prevent_leaving(name).await?;
-        let (ledger, node) = (self.ledger_client.ledger(), self.claims.me);
+        let (ledger, node) = (self.claims.ledger_client.ledger(), self.claims.me);
         let existing = ledger.network(name);
         let subnets = match existing {
             _ if !request.subnets.is_empty() => request.subnets,
@@ -92,22 +79,22 @@ impl Networks {
         check(ledger.preview(&op).unwrap_or_else(Outcome::Rejected))?;
         if !existing.is_some_and(|network| network.users_on(node).any(|known| known == user)) {
             check_member_versions(&ledger, &self.claims.mesh.view(), node)?;
-            check(propose_for_operator(&*self.ledger_client, op).await?)?;
+            check(propose_for_operator(&*self.claims.ledger_client, op).await?)?;
             tracing::info!(network = name, user, "joined a network");
         }
-        let ledger = self.ledger_client.ledger();
+        let ledger = self.claims.ledger_client.ledger();
         let network = ledger.network(name).ok_or_else(|| not_used_error(name))?;
         Ok(describe(&ledger, name, network))
     }
 
     /// Unregisters one user on this node, or all of them. Fails if that would leave a container on
     /// this node in a network that the node does not use.
-    pub async fn leave(&self, name: &str, user: Option<&str>) -> Result<(), BackendError> {
+    async fn leave(&self, name: &str, user: Option<&str>) -> Result<(), BackendError> {
         self.claims.wait_until_joined(ADD_TIMEOUT).await?;
         self.pending_leaves.commit(name).await?;
         // The lock is not held while a command waits for a quorum, so other networks keep working.
         let guard = self.leaving.write().await;
-        let (ledger, node) = (self.ledger_client.ledger(), self.claims.me);
+        let (ledger, node) = (self.claims.ledger_client.ledger(), self.claims.me);
         let Some(network) = ledger.network(name) else { return Ok(()) };
         let is_selected = |known: &str| user.is_none_or(|user| user == known);
         if user.is_some() && !network.users_on(node).any(is_selected) {
@@ -122,13 +109,13 @@ impl Networks {
         if let Outcome::Rejected(rejection) = self.pending_leaves.commit(name).await? {
             return Err(BackendError::Conflict(rejection.to_string()));
         }
-        self.ipam.sync_with_ledger(&self.ledger_client.ledger());
+        self.claims.ipam.sync_with_ledger(&self.claims.ledger_client.ledger());
         tracing::info!(network = name, user, "left a network");
         Ok(())
     }
 
     fn check_no_containers(&self, name: &str, network: &Network) -> Result<(), BackendError> {
-        let leases = self.ipam.leases();
+        let leases = self.claims.ipam.leases();
         let addresses = leases.iter().flat_map(|lease| &lease.addresses);
         let used: Vec<_> = addresses.filter(|address| network.contains(**address)).collect();
         if used.is_empty() {
@@ -160,7 +147,12 @@ impl Networks {
 
 impl NetworkBackend for Networks {
     fn list(&self) -> Result<Vec<NetworkInfo>, BackendError> {
-        Self::list(self)
+        let ledger = self.claims.ledger_client.ledger();
+        if ledger.cluster().is_none() {
+            let why = "this node has not joined the cluster yet; `agent status` says why";
+            return Err(BackendError::NotReady(why.to_owned()));
+        }
+        Ok(ledger.networks().map(|(name, network)| describe(&ledger, name, network)).collect())
     }
 
     fn join(

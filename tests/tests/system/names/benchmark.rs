@@ -11,8 +11,8 @@ use crate::networks::{create, lease, release};
 
 const NAMES_PER_CONTAINER: usize = 5;
 const ROUNDS: u32 = 10;
-/// The pause before each change, so that it does not fall into the previous one's cooldown.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The delay before each change, so that the change is not held back by the previous one's cooldown.
+const CHANGE_DELAY: Duration = Duration::from_millis(100);
 
 fn anonymous_memory_mib(pid: impl std::fmt::Display) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -32,7 +32,7 @@ fn mesh_bytes(node: &Node) -> Result<u64> {
 /// Returns the time from the request for a lease until its name resolves, and likewise for its removal.
 fn measure_change(node: &Node, client: &mut DnsClient) -> Result<[Duration; 2]> {
     let mut time = |change: &dyn Fn() -> Result, exists: bool| -> Result<Duration> {
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(CHANGE_DELAY);
         let start = Instant::now();
         change()?;
         while resolve(client, "probe")?.is_empty() == exists {
