@@ -205,7 +205,9 @@ pub fn parse_mac(text: &str) -> Option<[u8; 6]> {
     let mut mac = [0; 6];
     let mut bytes = text.split(':');
     for byte in &mut mac {
-        *byte = u8::from_str_radix(bytes.next().filter(|digits| digits.len() == 2)?, 16).ok()?;
+        // `from_str_radix` also accepts a sign.
+        let digits = bytes.next().filter(|digits| digits.len() == 2 && !digits.starts_with('+'))?;
+        *byte = u8::from_str_radix(digits, 16).ok()?;
     }
     bytes.next().is_none().then_some(mac)
 }
@@ -232,9 +234,14 @@ mod tests {
         }
         assert_eq!(format_mac(pod_mac("10.32.0.1".parse().unwrap())), "0a:58:0a:20:00:01");
         assert_eq!(parse_mac("0A:58:0a:20:00:01"), Some([0x0a, 0x58, 0x0a, 0x20, 0, 1]));
-        for wrong in
-            ["", "0a:58:0a:20:00", "0a:58:0a:20:00:01:02", "a:58:0a:20:00:01", "0g:00:00:00:00:00"]
-        {
+        for wrong in [
+            "",
+            "0a:58:0a:20:00",
+            "0a:58:0a:20:00:01:02",
+            "a:58:0a:20:00:01",
+            "0g:00:00:00:00:00",
+            "0a:58:0a:20:00:+1",
+        ] {
             assert_eq!(parse_mac(wrong), None, "{wrong}");
         }
     }

@@ -7,7 +7,7 @@ use weft_proto::api::{AttachRequest, Attachment, NetworkInfo, NetworkRequest};
 use weft_proto::attachment::Alias;
 use weft_proto::cni::{CniError, CniResult, Conf, Env, Interface, IpConfig, Route, code};
 use weft_proto::ledger::Isolation;
-use weft_proto::names::{MIN_MTU, format_mac};
+use weft_proto::names::{MIN_MTU, format_mac, parse_mac};
 
 use super::del;
 use super::early_setup::{EarlySetup, Prepared};
@@ -253,30 +253,5 @@ fn undo(env: &Env, conf: &Conf, agent: &Agent, progress: &Progress) {
     }
     if agent.detach(&env.key).is_err() {
         let _ = release_marker::write(&run_dir(conf), &env.key);
-    }
-}
-
-fn parse_mac(text: &str) -> Option<[u8; 6]> {
-    let mut mac = [0; 6];
-    let mut parts = text.split(':');
-    for byte in &mut mac {
-        *byte = parts
-            .next()
-            .filter(|p| p.len() == 2 && !p.starts_with('+'))
-            .and_then(|p| u8::from_str_radix(p, 16).ok())?;
-    }
-    parts.next().is_none().then_some(mac)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mac_addresses_are_parsed_strictly() {
-        assert_eq!(parse_mac("0a:58:0a:20:00:01"), Some([0x0a, 0x58, 0x0a, 0x20, 0, 1]));
-        for bad in ["", "0a:58", "0a:58:0a:20:00:01:02", "0a:58:0a:20:00:+1", "xx:58:0a:20:00:01"] {
-            assert_eq!(parse_mac(bad), None, "{bad}");
-        }
     }
 }
