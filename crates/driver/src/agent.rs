@@ -6,15 +6,13 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
 use weft_http::{Request, Response};
 use weft_proto::api::named_networks::DOCKER_LEASE_NETWORK;
 use weft_proto::api::{
     ApiError, AttachRequest, Attachment, JoinNetwork, LeaseInfo, NetworkInfo, NetworkRequest,
-    Readiness, TOKEN_HEADER,
+    Readiness,
 };
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names::{SOCKET_FILE, TOKEN_FILE};
 
 /// The prefix of an error after which a container's start may succeed later. Docker stores the
 /// error with the container, where the driver finds it again.
@@ -123,21 +121,14 @@ impl Agent {
         body: Option<&impl Serialize>,
         timeout: Duration,
     ) -> Result<Response, AgentError> {
-        let socket = self.run_dir.join(SOCKET_FILE);
         let body = body.and_then(|body| serde_json::to_vec(body).ok()).unwrap_or_default();
-        let exchange = async {
-            let stream = UnixStream::connect(&socket).await?;
-            let token = std::fs::read_to_string(self.run_dir.join(TOKEN_FILE))?;
-            let request =
-                Request::new(method, "localhost", path).header(TOKEN_HEADER, token.trim());
-            request.header("content-type", "application/json").body(&body).send(stream).await
-        };
-        match tokio::time::timeout(timeout, exchange).await {
+        let request = Request::new(method, "localhost", path);
+        let request = request.header("content-type", "application/json").body(&body);
+        match tokio::time::timeout(timeout, request.send_to_agent(&self.run_dir)).await {
             Ok(Ok(response)) if response.is_success() => Ok(response),
             Ok(Ok(response)) => Err(classify(&response)),
             Ok(Err(error)) => Err(AgentError::Unavailable(format!(
-                "the weft agent does not answer at {} ({error}); see `systemctl status weft`",
-                socket.display()
+                "the weft agent does not answer ({error:#}); see `systemctl status weft`"
             ))),
             Err(_) => Err(AgentError::Unavailable(
                 "the weft agent did not answer in time, perhaps because it has no quorum; see \

@@ -32,7 +32,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use weft_proto::names::SOCKET_FILE;
 use weft_resolver::Resolver;
 
 use crate::driver::Driver;
@@ -71,8 +70,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let (listener, _socket) = PluginSocket::open(&options.socket)?;
-    let resolver =
-        Resolver::start(options.run_dir.join(SOCKET_FILE)).context("cannot start the resolver")?;
+    let resolver = Resolver::start(options.run_dir.clone()).context("cannot start the resolver")?;
     let driver = Arc::new(Driver::open(&options, resolver.clone())?);
     driver.resume_resolvers().await;
     let podman_routes = podman::router(resolver, &options.run_dir).await;

@@ -8,6 +8,7 @@ mod blocking;
 use std::error::Error as _;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -19,6 +20,9 @@ use hyper::header::{CONNECTION, CONTENT_LENGTH, HOST};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use weft_proto::api::TOKEN_HEADER;
+use weft_proto::names::{SOCKET_FILE, TOKEN_FILE};
 
 /// Default for [`Request::max_response_bytes`].
 const DEFAULT_MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -102,6 +106,18 @@ impl Request {
             _ = connection => {}
         }
         response.await
+    }
+
+    /// Like [`send`](Self::send), to the Unix socket of the agent whose `RUN_DIR` is `run_dir`, and
+    /// with its token.
+    pub async fn send_to_agent(self, run_dir: &Path) -> anyhow::Result<Response> {
+        let (socket, token_path) = (run_dir.join(SOCKET_FILE), run_dir.join(TOKEN_FILE));
+        let stream = UnixStream::connect(&socket)
+            .await
+            .with_context(|| format!("cannot connect to {}", socket.display()))?;
+        let token = std::fs::read_to_string(&token_path)
+            .with_context(|| format!("cannot read {}", token_path.display()))?;
+        Ok(self.header(TOKEN_HEADER, token.trim()).send(stream).await?)
     }
 
     /// Like [`send`](Self::send), but blocks the calling thread and needs no async runtime. The

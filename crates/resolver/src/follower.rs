@@ -4,13 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weft_http::Request;
-use weft_proto::api::TOKEN_HEADER;
 use weft_proto::api::dns::{FOLLOW_TIMEOUT, FollowNames, NameChanges};
-use weft_proto::names::TOKEN_FILE;
 
 use crate::zone::Zone;
 
@@ -26,7 +23,7 @@ const MAX_RESPONSE_BYTES: usize = 128 << 20;
 
 /// Follows the name table forever, and reports each new error in `problem` to the agent.
 pub(crate) async fn run(
-    api_socket: PathBuf,
+    run_dir: PathBuf,
     zone: watch::Sender<Option<Zone>>,
     problem: watch::Receiver<Option<String>>,
 ) {
@@ -34,7 +31,7 @@ pub(crate) async fn run(
         sleep(FIRST_RESPONSE_TIMEOUT).await;
         release_queries(&zone);
     };
-    tokio::join!(follow(&api_socket, &zone, problem), stop_waiting);
+    tokio::join!(follow(&run_dir, &zone, problem), stop_waiting);
 }
 
 fn release_queries(zone: &watch::Sender<Option<Zone>>) {
@@ -44,14 +41,14 @@ fn release_queries(zone: &watch::Sender<Option<Zone>>) {
 }
 
 async fn follow(
-    api_socket: &Path,
+    run_dir: &Path,
     zone: &watch::Sender<Option<Zone>>,
     mut problem: watch::Receiver<Option<String>>,
 ) {
     let (mut after, mut is_failing) = (None, false);
     loop {
         let request = FollowNames { after, problem: problem.borrow_and_update().clone() };
-        let response = timeout(FOLLOW_TIMEOUT + RESPONSE_TIMEOUT, fetch(api_socket, &request));
+        let response = timeout(FOLLOW_TIMEOUT + RESPONSE_TIMEOUT, fetch(run_dir, &request));
         let result = tokio::select! {
             result = response => result.context("no response").flatten(),
             Ok(()) = problem.changed() => continue,
@@ -78,18 +75,11 @@ async fn follow(
     }
 }
 
-async fn fetch(api_socket: &Path, request: &FollowNames) -> Result<NameChanges> {
-    let stream = UnixStream::connect(api_socket)
-        .await
-        .with_context(|| format!("cannot connect to {}", api_socket.display()))?;
-    let token_path = api_socket.with_file_name(TOKEN_FILE);
-    let token = std::fs::read_to_string(&token_path)
-        .with_context(|| format!("cannot read {}", token_path.display()))?;
+async fn fetch(run_dir: &Path, request: &FollowNames) -> Result<NameChanges> {
     let response = Request::new("POST", "localhost", "/v1/names/follow")
-        .header(TOKEN_HEADER, token.trim())
         .body(&serde_json::to_vec(request)?)
         .max_response_bytes(MAX_RESPONSE_BYTES)
-        .send(stream)
+        .send_to_agent(run_dir)
         .await?;
     ensure!(response.is_success(), "status {}: {}", response.code, response.text().trim());
     response.json()

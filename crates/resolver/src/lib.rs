@@ -45,17 +45,17 @@ const STOPPED: &str = "the resolver has stopped";
 pub struct Resolver(mpsc::UnboundedSender<Command>);
 
 impl Resolver {
-    /// Starts the thread. `api_socket` is the Unix socket of the agent, which may be down. The resolver
+    /// Starts the thread. `run_dir` is the `RUN_DIR` of the agent, which may be down. The resolver
     /// contacts the agent only while it has endpoints.
     ///
     /// This raises the process's limit on open files, because each pending query needs a socket.
-    pub fn start(api_socket: PathBuf) -> io::Result<Self> {
+    pub fn start(run_dir: PathBuf) -> io::Result<Self> {
         let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
         setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let supervisor = {
             let _context = runtime.enter();
-            Supervisor::new(api_socket)?
+            Supervisor::new(run_dir)?
         };
         let (commands, received) = mpsc::unbounded_channel();
         let thread = std::thread::Builder::new().name("resolver".to_owned());

@@ -57,7 +57,7 @@ struct Container {
 }
 
 pub(crate) struct Supervisor {
-    api_socket: PathBuf,
+    run_dir: PathBuf,
     host: Arc<HostNamespace>,
     /// Signals each mount and unmount.
     mounts: AsyncFd<File>,
@@ -77,9 +77,9 @@ fn watch_mounts() -> io::Result<AsyncFd<File>> {
 }
 
 impl Supervisor {
-    pub(crate) fn new(api_socket: PathBuf) -> io::Result<Self> {
+    pub(crate) fn new(run_dir: PathBuf) -> io::Result<Self> {
         Ok(Self {
-            api_socket,
+            run_dir,
             host: HostNamespace::open()?,
             mounts: watch_mounts()?,
             endpoints: BTreeMap::new(),
@@ -149,7 +149,7 @@ impl Supervisor {
             self.zone.send_replace(None);
         } else if self.follower.is_empty() {
             let (zone, problem) = (self.zone.clone(), self.problem.subscribe());
-            self.follower.spawn(follower::run(self.api_socket.clone(), zone, problem));
+            self.follower.spawn(follower::run(self.run_dir.clone(), zone, problem));
         }
     }
 
