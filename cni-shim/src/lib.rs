@@ -9,6 +9,7 @@ mod http;
 mod net;
 mod netavark;
 mod netns;
+mod private_file;
 mod release_marker;
 mod startup;
 mod verbs;

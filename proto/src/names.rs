@@ -47,6 +47,9 @@ pub const READY_FILE: &str = "ready";
 /// Subdirectory of the run directory in which the CNI plugin records each DEL that arrived while
 /// the agent was down.
 pub const RELEASED_DIR: &str = "released";
+/// Subdirectory of the run directory in which the netavark plugin records each interface of a podman
+/// container that needs the resolver, as `ID.json`.
+pub const PODMAN_RESOLVERS_DIR: &str = "podman-resolvers";
 /// File in the run directory with the eBPF programs that the agent lacks permission to load, so
 /// that the CNI plugin loads them.
 pub const BPF_REQUEST_FILE: &str = "bpf.request";

@@ -203,4 +203,11 @@ mod tests {
         let unknown = json!({"options": {"host_interface_name": "x"}});
         assert!(container(&unknown, &Value::Null).request().is_err());
     }
+
+    #[test]
+    fn excess_aliases_are_dropped_and_the_name_is_kept() {
+        let aliases = Vec::from_iter((0..40).map(|number| format!("alias{number}")));
+        let names = container(&json!({"aliases": aliases}), &Value::Null).request().unwrap().names;
+        assert_eq!((names.len(), names[0].as_str()), (MAX_NAMES_PER_ATTACHMENT, "web_1"));
+    }
 }

@@ -135,7 +135,7 @@ fn setup(container: &Container, netns: &str, get: GetVar<'_>) -> Result<Value, C
     // Load the fast path for an agent that is not permitted to.
     let _ = weft_bpf::delegation::serve(&run_dir(&conf));
     let search_domains = if container.network.has_dns() {
-        dns::enable(&env, &container.network, &outcome)
+        dns::enable(&env, &container.network, &outcome, &run_dir(&conf))
     } else {
         Vec::new()
     };
@@ -162,7 +162,7 @@ fn teardown(container: &Container, netns: &str, get: GetVar<'_>) -> Result<(), C
     let agent = Agent::new(&conf, get);
     del::run(&env, &conf, true, &agent);
     if container.network.has_dns() {
-        dns::disable(&env.key);
+        dns::disable(&env.key, &run_dir(&conf));
     }
     if let Err(error) = move_ports(container, &env, &agent) {
         warn(&format!("cannot move the published ports to another network: {error}"));

@@ -1,8 +1,10 @@
 //! The HTTP routes through which the netavark plugin starts and stops the resolver for podman's
-//! containers. The plugin exits after each call, so the driver stores their endpoints.
+//! containers. The plugin also records their endpoints in files, which the driver reads when it starts.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::ffi::OsStr;
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
@@ -11,11 +13,9 @@ use axum::extract::{self, State};
 use axum::http::StatusCode;
 use axum::routing::put;
 use tokio::sync::Mutex;
-use weft_host::files;
+use weft_proto::names::PODMAN_RESOLVERS_DIR;
 use weft_resolver::{Endpoint, Resolver, check_endpoint};
 
-/// Name of the file in `RUN_DIR`. Like the namespaces, it does not survive a reboot.
-const FILE: &str = "podman-resolvers.json";
 const MAX_ID_LEN: usize = 128;
 const MAX_ENDPOINTS: usize = 4096;
 
@@ -24,24 +24,38 @@ type Reply = Result<StatusCode, (StatusCode, String)>;
 
 struct Registry {
     resolver: Resolver,
-    path: PathBuf,
-    /// Locked until the resolver has applied a change, so that the resolver and the file get the
-    /// changes in the same order.
+    /// Locked until the resolver has applied a change, so that both get the changes in the same order.
     endpoints: Mutex<Endpoints>,
 }
 
-/// Resumes the endpoints of the driver's previous run, and returns the routes.
+/// Serves the containers that are already running, and returns the routes.
 pub(crate) async fn router(resolver: Resolver, run_dir: &Path) -> Router {
-    let path = run_dir.join(FILE);
-    let consequence = "running podman containers cannot resolve the names of others";
-    let mut endpoints: Endpoints = files::read_json_or_none(&path, consequence).unwrap_or_default();
-    endpoints.retain(|_, endpoint| endpoint.netns.exists());
+    let endpoints = read_records(&run_dir.join(PODMAN_RESOLVERS_DIR));
     for (id, endpoint) in &endpoints {
         // The resolver reports and retries its failures.
         let _ = resolver.attach(&resolver_id(id), endpoint.clone()).await;
     }
-    let registry = Arc::new(Registry { resolver, path, endpoints: Mutex::new(endpoints) });
+    let registry = Arc::new(Registry { resolver, endpoints: Mutex::new(endpoints) });
     Router::new().route("/v1/resolver/{id}", put(attach).delete(detach)).with_state(registry)
+}
+
+/// Reads the endpoints that the plugin has recorded, and skips those that are invalid or gone.
+fn read_records(dir: &Path) -> Endpoints {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let read = |path: &Path| -> anyhow::Result<(String, Endpoint)> {
+        let id = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        let endpoint = parse_endpoint(&id, &fs::read(path)?)?;
+        Ok((id, endpoint))
+    };
+    paths
+        .filter(|path| path.extension() == Some(OsStr::new("json")))
+        .filter_map(|path| {
+            read(&path)
+                .inspect_err(|error| tracing::warn!("ignoring {}: {error:#}", path.display()))
+                .ok()
+        })
+        .take(MAX_ENDPOINTS)
+        .collect()
 }
 
 /// Prefixes a podman endpoint's ID, so that it cannot collide with one of Docker's.
@@ -91,21 +105,11 @@ impl Registry {
         wanted.retain(|other, known| *other != id && known.netns.exists());
         wanted.extend(endpoint.clone().map(|endpoint| (id.clone(), endpoint)));
         anyhow::ensure!(wanted.len() <= MAX_ENDPOINTS, "the limit is {MAX_ENDPOINTS} endpoints");
-        self.save(&wanted)?;
         let previous = std::mem::replace(&mut *endpoints, wanted);
         for removed in previous.keys().filter(|other| !endpoints.contains_key(*other)) {
             self.resolver.detach(&resolver_id(removed)).await;
         }
         let Some(endpoint) = endpoint else { return Ok(()) };
         self.resolver.attach(&resolver_id(&id), endpoint).await
-    }
-
-    fn save(&self, endpoints: &Endpoints) -> anyhow::Result<()> {
-        let result = match endpoints.is_empty() {
-            true if self.path.exists() => files::remove(&self.path),
-            true => Ok(()),
-            false => files::replace_volatile_json(&self.path, endpoints),
-        };
-        result.map_err(|error| anyhow::anyhow!("cannot write {}: {error}", self.path.display()))
     }
 }

@@ -58,7 +58,8 @@ pub struct NameChanges {
 }
 
 /// A container's interface in a named network, for which the resolver answers queries. It is also
-/// the body of `PUT /v1/resolver/{id}` on the socket of `weft-driver`.
+/// the body of `PUT /v1/resolver/{id}` on the socket of `weft-driver`, and the content of a file in
+/// [`PODMAN_RESOLVERS_DIR`](crate::names::PODMAN_RESOLVERS_DIR).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolverEndpoint {
     /// The path at which the container's network namespace is mounted.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use weft_lab::netns::Netns;
+use weft_proto::names::PODMAN_RESOLVERS_DIR;
 use weft_tests::engines::{DRIVER, ENGINE_TIMEOUT, Host, IMAGE, SiteDns};
 use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
@@ -97,6 +98,8 @@ fn podman_and_docker_share_a_network_across_hosts() -> Result {
     wait_port(&cluster.underlay(), address, 8080, "web")?;
     podman(&one, "rm -f -t 0 web stranger")?;
     cluster.node(1).wait_clean(leases, 0)?;
+    let records = cluster.node(1).spec().run_dir().join(PODMAN_RESOLVERS_DIR);
+    ensure!(std::fs::read_dir(records)?.next().is_none(), "a resolver's record is left");
     ensure!(ask_from(&cluster.underlay(), (address, 8080)).is_err(), "the port is still open");
     Ok(())
 }
@@ -213,6 +216,7 @@ fn containers_start_without_the_driver_and_return_after_a_reboot() -> Result {
     check_site_name(&host, "web", &dns)?;
     host.start_driver()?;
     wait_answer(&host, "db", "web", "web")?;
+    wait_answer(&host, "web", "db", "db")?;
 
     host.reboot(&mut cluster)?;
     host.start_driver()?;

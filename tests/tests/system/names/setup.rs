@@ -13,6 +13,7 @@ use weft_lab::netns::Netns;
 use weft_proto::Family;
 use weft_proto::api::dns::NameRecord;
 use weft_proto::attachment::{Alias, AttachmentKey};
+use weft_proto::names::PODMAN_RESOLVERS_DIR;
 use weft_tests::dns_client::DnsClient;
 use weft_tests::services::echo::Transport;
 use weft_tests::{Node, Result, WAIT_TIMEOUT, binaries, wait_until};
@@ -50,6 +51,7 @@ pub(super) fn new_namespace(node: &Node) -> Result<Netns> {
 pub(super) struct Driver {
     process: Child,
     socket: PathBuf,
+    records_dir: PathBuf,
 }
 
 impl Driver {
@@ -66,7 +68,8 @@ impl Driver {
             .env("STATE_DIR", node.spec().state_dir())
             .env("DOCKER_HOST", format!("unix://{}/no-docker.sock", run_dir.display()))
             .stderr(log);
-        let driver = Self { process: node.netns().run(|| command.spawn())??, socket };
+        let process = node.netns().run(|| command.spawn())??;
+        let driver = Self { process, socket, records_dir: run_dir.join(PODMAN_RESOLVERS_DIR) };
         wait_until("the driver", WAIT_TIMEOUT, || Ok(UnixStream::connect(&driver.socket).is_ok()))?;
         Ok(driver)
     }
@@ -82,11 +85,15 @@ impl Driver {
         Ok(request.body(body.as_bytes()).send_blocking(stream)?)
     }
 
-    /// Makes the resolver answer a namespace's queries to `servers` with the names of `network`.
+    /// Makes the resolver answer a namespace's queries to `servers` with the names of `network`, as the
+    /// netavark plugin does.
     pub(super) fn serve(&self, netns: &Netns, network: &str, servers: &[IpAddr]) -> Result {
-        let body = json!({ "netns": netns.path(), "network": network, "servers": servers });
-        let response =
-            self.request("PUT", &format!("{}-{network}", netns.name()), &body.to_string())?;
+        let id = format!("{}-{network}", netns.name());
+        let body =
+            json!({ "netns": netns.path(), "network": network, "servers": servers }).to_string();
+        std::fs::create_dir_all(&self.records_dir)?;
+        std::fs::write(self.records_dir.join(format!("{id}.json")), &body)?;
+        let response = self.request("PUT", &id, &body)?;
         ensure!(response.is_success(), "{}", response.text());
         Ok(())
     }
