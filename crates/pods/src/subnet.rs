@@ -184,8 +184,10 @@ impl AddressClaims {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use weft_proto::id::ClusterId;
-    use weft_proto::ledger::Op;
+    use weft_proto::ledger::{Isolation, Op};
     use weft_testkit::ledger::ledger_of;
 
     use super::*;
@@ -237,5 +239,35 @@ mod tests {
         assert_eq!(candidates("10.0.0.0/8")[0], "10.0.1.126");
         assert!(!candidates("10.0.0.0/8").contains(&"10.0.255.255".to_owned()));
         assert!(candidates("10.0.1.0/26").is_empty() && candidates("fd00::/64").is_empty());
+    }
+
+    #[test]
+    fn a_subnet_around_a_named_network_gets_none_of_its_addresses() {
+        let (ranges, node): ([IpNet; 1], _) = (["10.0.0.0/16".parse().unwrap()], NodeId([1; 16]));
+        let network: IpNet = "10.0.8.0/24".parse().unwrap();
+        let claim = |address: &str| Op::Claim { node, address: address.parse().unwrap() };
+        let ledger = ledger_of([
+            Op::Bootstrap {
+                cluster: ClusterId([7; 16]),
+                ranges: ranges.to_vec(),
+                quarantine_ms: 0,
+            },
+            Op::Join { node, name: "n1".into(), ranges: ranges.to_vec(), replace: false },
+            Op::JoinNetwork {
+                node,
+                name: "app".into(),
+                user: "podman".into(),
+                subnets: vec![network],
+                isolation: Isolation::Isolated,
+            },
+            claim("10.0.8.2"),
+            claim("10.0.9.2"),
+        ]);
+        let are_in_network = |subnet: &str| -> BTreeSet<bool> {
+            let candidates = transfer_candidates(&ledger, subnet.parse().unwrap(), |_| true);
+            candidates.iter().map(|(address, _)| network.contains(address)).collect()
+        };
+        assert_eq!(are_in_network("10.0.8.0/24"), [true].into());
+        assert_eq!(are_in_network("10.0.8.0/23"), [false].into());
     }
 }

@@ -1,10 +1,11 @@
 //! The resolver's sockets and rules in a container's namespace.
 
-use std::io::Read;
-use std::net::{IpAddr, TcpStream, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
+use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use serde_json::json;
 use weft_lab::netns::{self, Netns};
 use weft_proto::Family;
@@ -20,10 +21,16 @@ use super::setup::{Driver, LOOPBACK_SERVER, attach, new_namespace, resolve, wait
 use crate::networks::create;
 
 const INTRANET: [u8; 4] = [192, 0, 2, 80];
+/// A query for the A record of `example`, which the resolver forwards.
+const QUERY: &[u8] = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x07example\0\0\x01\0\x01";
 /// Like Docker's rules, these keep conntrack and NAT active in a namespace.
 const ENGINE_RULES: &str = "add table ip engine; \
     add chain ip engine output { type nat hook output priority -100; }; \
     add rule ip engine output udp dport 53 dnat to ip daddr";
+
+fn is_server_failure(response: &[u8]) -> bool {
+    response.get(3).is_some_and(|flags| flags & 0x0f == 2)
+}
 
 fn start_cluster() -> Result<Cluster> {
     let cluster = Cluster::builder().nodes(1).range("10.32.0.0/12,fd00:32::/104").start()?;
@@ -127,11 +134,11 @@ fn a_container_with_a_silent_server_exhausts_only_its_own_limits() -> Result {
     let socket = netns.run(|| UdpSocket::bind("0.0.0.0:0"))??;
     socket.connect((LOOPBACK_SERVER, 53))?;
     socket.set_nonblocking(true)?;
-    let query = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x07example\0\0\x01\0\x01";
     wait_until("SERVFAIL", WAIT_TIMEOUT, || {
-        (0..50).try_for_each(|_| socket.send(query).map(drop))?;
+        (0..50).try_for_each(|_| socket.send(QUERY).map(drop))?;
         let mut response = [0; 512];
-        Ok(socket.recv(&mut response)? > 3 && response[3] & 0x0f == 2)
+        let length = socket.recv(&mut response)?;
+        Ok(is_server_failure(&response[..length]))
     })?;
 
     let connect = || TcpStream::connect((LOOPBACK_SERVER, 53));
@@ -145,6 +152,26 @@ fn a_container_with_a_silent_server_exhausts_only_its_own_limits() -> Result {
     driver.serve(&other, "app", &[LOOPBACK_SERVER])?;
     let mut other_client = other.run(|| DnsClient::open(Transport::Tcp, LOOPBACK_SERVER))??;
     ensure!(resolve(&mut other_client, "db")? == db[..1]);
+    Ok(())
+}
+
+#[test]
+fn a_silent_server_and_an_idle_client_time_out() -> Result {
+    let cluster = start_cluster()?;
+    let node = cluster.node(1);
+    let db = attach(node, "db", "app", &["db"])?;
+    let (driver, netns) = (Driver::start(node)?, new_namespace(node)?);
+    let _silent_server = netns.run(|| TcpListener::bind("0.0.0.0:53"))??;
+    driver.serve(&netns, "app", &[LOOPBACK_SERVER])?;
+    let mut stream = netns.run(|| TcpStream::connect((LOOPBACK_SERVER, 53)))??;
+    stream.set_read_timeout(Some(Duration::from_secs(90)))?;
+    stream.write_all(&[&[0, QUERY.len() as u8], QUERY].concat())?;
+
+    let mut client = netns.run(|| DnsClient::open(Transport::Tcp, LOOPBACK_SERVER))??;
+    ensure!(resolve(&mut client, "db")? == db[..1]);
+    let mut received = Vec::new();
+    stream.read_to_end(&mut received).context("the idle connection is still open")?;
+    ensure!(received.get(2..).is_some_and(is_server_failure), "{received:?}");
     Ok(())
 }
 

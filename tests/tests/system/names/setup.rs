@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use weft_http::{Request, Response};
 use weft_lab::netns::Netns;
 use weft_proto::Family;
@@ -47,6 +47,11 @@ pub(super) fn new_namespace(node: &Node) -> Result<Netns> {
     Ok(netns)
 }
 
+/// Returns where [`Driver`] expects Docker's API.
+pub(super) fn docker_socket(node: &Node) -> PathBuf {
+    node.spec().run_dir().join("docker.sock")
+}
+
 /// `weft-driver` on a node, which is killed on drop.
 pub(super) struct Driver {
     process: Child,
@@ -66,7 +71,7 @@ impl Driver {
             .arg(&socket)
             .env("RUN_DIR", &run_dir)
             .env("STATE_DIR", node.spec().state_dir())
-            .env("DOCKER_HOST", format!("unix://{}/no-docker.sock", run_dir.display()))
+            .env("DOCKER_HOST", format!("unix://{}", docker_socket(node).display()))
             .stderr(log);
         let process = node.netns().run(|| command.spawn())??;
         let driver = Self { process, socket, records_dir: run_dir.join(PODMAN_RESOLVERS_DIR) };
@@ -78,11 +83,23 @@ impl Driver {
         self.process.id()
     }
 
-    pub(super) fn request(&self, method: &str, id: &str, body: &str) -> Result<Response> {
+    fn send(&self, method: &str, path: &str, body: &str) -> Result<Response> {
         let stream = UnixStream::connect(&self.socket)?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-        let request = Request::new(method, "localhost", &format!("/v1/resolver/{id}"));
-        Ok(request.body(body.as_bytes()).send_blocking(stream)?)
+        Ok(Request::new(method, "localhost", path).body(body.as_bytes()).send_blocking(stream)?)
+    }
+
+    /// Sends a request of the netavark plugin.
+    pub(super) fn request(&self, method: &str, id: &str, body: &str) -> Result<Response> {
+        self.send(method, &format!("/v1/resolver/{id}"), body)
+    }
+
+    /// Makes a call of Docker's plugin protocol, and fails if the reply has an error.
+    pub(super) fn call(&self, name: &str, arguments: &Value) -> Result<Value> {
+        let reply: Value =
+            self.send("POST", &format!("/{name}"), &arguments.to_string())?.json()?;
+        ensure!(reply["Err"].is_null() && reply["Error"].is_null(), "{name}: {reply}");
+        Ok(reply)
     }
 
     /// Makes the resolver answer a namespace's queries to `servers` with the names of `network`, as the
