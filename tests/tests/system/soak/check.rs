@@ -14,7 +14,7 @@ use weft_tests::{Result, wait_until};
 
 use super::model::{Feature, Model, Policy, Workload};
 use super::objects::{self, EGRESS_IP, service_ips};
-use super::testbed::{OUTSIDE, Testbed, pod_name};
+use super::testbed::{OUTSIDE, Testbed, container_name, pod_name};
 use crate::diagnose::run_agent;
 use crate::service_proxy::lab::PROBE_TIMEOUT;
 
@@ -23,9 +23,9 @@ const UDP_SOURCE_PORTS: Range<u16> = 10_000..32_000;
 
 /// A connection, and the results that the model allows for it.
 struct Probe {
-    /// The number of the client pod, or `None` for a host outside the cluster.
+    /// The number of the client pod, or `None` for a container or a host outside the cluster.
     client: Option<usize>,
-    /// That host, if it is not the router.
+    /// That container or host, if it is not the router.
     host: Option<Netns>,
     to: IpAddr,
     servers: BTreeSet<String>,
@@ -98,6 +98,31 @@ fn plan_probes(testbed: &Testbed, model: &Model) -> Vec<Probe> {
             let hosts =
                 [None, Some(&surroundings.distant_host)].into_iter().chain(container.map(Some));
             probes.extend(hosts.map(|host| Probe { host: host.cloned(), ..probe() }));
+        }
+    }
+    probes.extend(plan_container_probes(testbed));
+    probes
+}
+
+/// The containers reach each other. No connection works between a container and a pod.
+fn plan_container_probes(testbed: &Testbed) -> Vec<Probe> {
+    let denied = |client, to| Probe::to_pods(client, to, &[], |_| false);
+    let mut probes = Vec::new();
+    for (node, container) in &testbed.containers {
+        let host = || Some(container.netns.clone());
+        for (other, server) in testbed.containers.iter().filter(|(other, _)| *other != node) {
+            probes.push(Probe {
+                client: None,
+                host: host(),
+                to: server.address,
+                servers: [container_name(*other)].into(),
+                may_fail: false,
+                source: Some(container.address),
+            });
+        }
+        if let Some((&number, pod)) = testbed.pods.last_key_value() {
+            probes.push(denied(Some(number), container.address));
+            probes.push(Probe { host: host(), ..denied(None, pod.attachment.address) });
         }
     }
     probes

@@ -28,7 +28,8 @@ fn run(seed: u64, steps: usize) -> Result {
     let mut rng = SeededRng::seeded(seed);
     let mut model = step::initial_model(&mut rng);
     model.environment = Environment::ALL[seed as usize % Environment::ALL.len()];
-    println!("seed {seed}: {:?}, {:?}", model.environment, model.features);
+    model.has_network = SeededRng::seeded(!seed).below(2) == 0;
+    println!("seed {seed}: {model:?}");
     let (start, mut testbed) = (Instant::now(), Testbed::start(&model)?);
     for number in 1..=steps {
         let step = Step::random(&mut rng, &model);

@@ -91,6 +91,8 @@ pub(super) struct Model {
     pub egress_app: Option<&'static str>,
     pub tenant_objects: BTreeSet<TenantObject>,
     pub is_api_slow: bool,
+    /// Whether each running node has a container in an isolated named network.
+    pub has_network: bool,
 }
 
 impl Model {
@@ -100,6 +102,10 @@ impl Model {
 
     pub(super) fn running_nodes(&self) -> Vec<usize> {
         (1..=self.nodes).filter(|node| Some(*node) != self.dead_node).collect()
+    }
+
+    pub(super) fn container_nodes(&self) -> Vec<usize> {
+        if self.has_network { self.running_nodes() } else { Vec::new() }
     }
 
     pub(super) fn endpoints(&self, workload: Workload) -> Vec<usize> {

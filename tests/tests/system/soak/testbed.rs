@@ -2,6 +2,7 @@
 //! controller.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -18,6 +19,7 @@ use super::model::{Feature, INITIAL_NODES, Model, NAMESPACES, Pod, Workload};
 use super::objects::{self, EGRESS_NAME, POLICY_NAME, TENANT_NAMESPACE};
 use super::step::Step;
 use crate::load_balancer::environment::Surroundings;
+use crate::networks::{self, Container};
 
 /// The name of the server outside the cluster.
 pub(super) const OUTSIDE: &str = "outside";
@@ -36,8 +38,16 @@ impl RunningPod {
     }
 }
 
+pub(super) struct RunningContainer {
+    _server: EchoServer,
+    pub netns: Netns,
+    pub address: IpAddr,
+}
+
 pub(super) struct Testbed {
     _outside_server: EchoServer,
+    /// The containers of the named network, by their node.
+    pub containers: BTreeMap<usize, RunningContainer>,
     pub pods: BTreeMap<usize, RunningPod>,
     pub surroundings: Surroundings,
     pub lab: PolicyLab,
@@ -45,6 +55,10 @@ pub(super) struct Testbed {
 
 pub(super) fn pod_name(number: usize) -> String {
     format!("p{number}")
+}
+
+pub(super) fn container_name(node: usize) -> String {
+    format!("c{node}")
 }
 
 impl Testbed {
@@ -62,7 +76,8 @@ impl Testbed {
         }
         let server = EchoServer::start(&lab.cluster.underlay(), OUTSIDE)?;
         let surroundings = Surroundings::build(&lab.cluster, &[model.environment])?;
-        Ok(Self { _outside_server: server, pods: BTreeMap::new(), surroundings, lab })
+        let (containers, pods) = Default::default();
+        Ok(Self { _outside_server: server, containers, pods, surroundings, lab })
     }
 
     /// Applies a step that leads to `model`.
@@ -136,7 +151,23 @@ impl Testbed {
                 self.start_agent(node)?;
             }
         }
+        for node in model.container_nodes() {
+            if !self.containers.contains_key(&node) {
+                self.start_container(node)?;
+            }
+        }
         self.update_slices(model)
+    }
+
+    fn start_container(&mut self, number: usize) -> Result {
+        let node = self.lab.cluster.node(number);
+        networks::create(node, "app --subnet 10.47.1.0/24")?;
+        let container = Container::start(node, &json!({"name": "app"}))?;
+        let address = container.addresses().next().context("the container has no address")?;
+        let server = EchoServer::start(&container.netns, &container_name(number))?;
+        self.containers
+            .insert(number, RunningContainer { _server: server, netns: container.netns, address });
+        Ok(())
     }
 
     fn start_agent(&mut self, node: usize) -> Result {
@@ -184,6 +215,9 @@ impl Testbed {
     fn power_off(&mut self, node: usize) -> Result {
         self.lab.cluster.node(node).cut()?;
         self.lab.cluster.node_mut(node).kill9()?;
+        if let Some(container) = self.containers.remove(&node) {
+            container.netns.delete()?;
+        }
         for (number, pod) in self.pods.extract_if(.., |_, pod| pod.attachment.node == node) {
             self.lab.api.delete("pods", pod.namespace, &pod_name(number))?;
             pod.netns().delete()?;
