@@ -211,7 +211,8 @@ test-kernels: IN_VM := _program:: debug_info:: loading:: \
     service_proxy::endpoints::session_affinity_spans first_packet::faults::connections_work \
     first_packet::tcp::one_port first_packet::tcp::conntrack_follows \
     load_balancer::modes::addresses_move_with_the_default load_balancer::forwarding::large_datagrams \
-    return_path::large_datagrams return_path::pods_with_an_egress_ip return_path::a_pod_with_its_default
+    return_path::large_datagrams return_path::pods_with_an_egress_ip return_path::a_pod_with_its_default \
+    networks::isolation::a_path_for networks::isolation::containers_take
 test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf nf_conntrack_netlink \
     nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq nft_nat nft_numgen \
     nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 nft_fwd_netdev nft_hash \

@@ -8,6 +8,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use serde_json::json;
 use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::api::Reason;
 use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, VXLAN_PORT, WIREGUARD};
@@ -20,6 +21,7 @@ use weft_tests::stream::{SteadyStream, bulk};
 use weft_tests::tap::Tap;
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 
+use crate::networks::{self, Container};
 use crate::takeover;
 
 const VM_TIMEOUT: Duration = Duration::from_secs(180);
@@ -83,6 +85,30 @@ fn no_pod_traffic_is_readable_on_the_underlay() -> Result {
     bulk(&pods[0], &pods[1], 200_000)?;
     let fits = pods[0].ping_df(pods[2].address(), pods[0].mtu()?)?;
     ensure!(fits?, "a packet of the pod MTU must fit");
+    let (kinds, marked) = tap.stop()?;
+    ensure!(marked == 0, "{marked} frames in the clear");
+    ensure!(
+        kinds == BTreeSet::from([(IPPROTO_UDP, MESH_PORT), (IPPROTO_UDP, ENCRYPTION_PORT)]),
+        "{kinds:?}"
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs WireGuard: make test-encryption"]
+fn a_named_network_is_encrypted_and_isolated() -> Result {
+    let (cluster, pods) = start_cluster(&["require"; 3])?;
+    cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
+    let tap = capture_underlay(&cluster, &PING_PAYLOAD)?;
+    let start = |number| {
+        networks::create(cluster.node(number), "app --subnet 10.47.1.0/24")?;
+        Container::start(cluster.node(number), &json!({"name": "app"}))
+    };
+    let (client, server) = (start(1)?, start(2)?);
+    let address = server.addresses().next().context("the container has no address")?;
+    networks::wait_reach(&client.netns, address)?;
+    wait_all_reach(&pods, VM_TIMEOUT)?;
+    ensure!(pods[2].ping(address)?.is_none(), "a pod reaches the network");
     let (kinds, marked) = tap.stop()?;
     ensure!(marked == 0, "{marked} frames in the clear");
     ensure!(

@@ -7,12 +7,15 @@ use anyhow::ensure;
 use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_proto::names::LEASES_FILE;
+use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
 use weft_tests::stream::SteadyStream;
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 use super::{Container, create, is_answered, release, wait_reach};
 use crate::diagnose::wait_for_output;
+use crate::fast_path::first_packet::open_untracked_from;
 use crate::fast_path::{install_forward_counters, wait_for_bypass};
+use crate::service_proxy::lab::PROBE_TIMEOUT;
 
 const RANGES: &str = "10.32.0.0/12,fd00:77::/48";
 const APP: &str = "app --subnet 10.47.1.0/24 --subnet fd00:77:0:f001::/64";
@@ -55,11 +58,12 @@ fn has_isolation_rules(node: &Node) -> Result<bool> {
     Ok(node.exec(&["nft", "list", "table", "inet", "weft"])?.contains("isolation"))
 }
 
-#[test]
-fn networks_are_isolated_from_each_other_and_from_pods() -> Result {
-    let cluster = Cluster::builder().nodes(3).range(RANGES).start()?;
-    // Each member is (network, namespace, an address of each family).
-    let mut members: Vec<(&str, Netns, Vec<IpAddr>)> = Vec::new();
+/// A container or a pod: its network, its namespace, and an address of each family.
+type Member = (&'static str, Netns, Vec<IpAddr>);
+
+/// Starts a pod and a container of each network on the first two nodes.
+fn start_members(cluster: &Cluster) -> Result<Vec<Member>> {
+    let mut members = Vec::new();
     for node in &cluster.nodes()[..2] {
         for (name, arguments) in [("app", APP), ("other", OTHER), ("back", INTERNAL)] {
             create(node, arguments)?;
@@ -70,7 +74,16 @@ fn networks_are_isolated_from_each_other_and_from_pods() -> Result {
         let addresses = pod.result.addresses().iter().map(ipnet::IpNet::addr).collect();
         members.push(("pods", pod.netns(), addresses));
     }
-    let peer_of = |index: usize| &members[(index + members.len() / 2) % members.len()];
+    Ok(members)
+}
+
+/// Returns the member of the same network on the other node.
+fn peer_of(members: &[Member], index: usize) -> &Member {
+    &members[(index + members.len() / 2) % members.len()]
+}
+
+fn check_isolation(members: &[Member]) -> Result {
+    let peer_of = |index| peer_of(members, index);
     for (index, (_, netns, _)) in members.iter().enumerate() {
         peer_of(index).2.iter().try_for_each(|address| wait_reach(netns, *address))?;
     }
@@ -83,6 +96,50 @@ fn networks_are_isolated_from_each_other_and_from_pods() -> Result {
             receiver.expect_only(&peer_of(index).1, peer_of(index).2[family])?;
         }
     }
+    Ok(())
+}
+
+#[test]
+fn networks_are_isolated_with_direct_routing() -> Result {
+    let cluster = Cluster::builder().nodes(2).range(RANGES).env("DIRECT_ROUTING", "1").start()?;
+    let members = start_members(&cluster)?;
+    check_isolation(&members)?;
+    let address = peer_of(&members, 0).2[0].to_string();
+    let route = cluster.node(1).exec(&["ip", "route", "get", &address])?;
+    ensure!(route.contains("dev eth0 "), "{route}");
+    Ok(())
+}
+
+#[test]
+fn a_path_for_first_packets_serves_only_its_own_network() -> Result {
+    let builder = Cluster::builder().nodes(2).range(RANGES).env("FAST_PATH", "first-packet");
+    let cluster = builder.start()?;
+    let members = start_members(&cluster)?;
+    check_isolation(&members)?;
+    let ((_, client, _), (_, server, addresses)) = (&members[0], peer_of(&members, 0));
+    let _server = EchoServer::start(server, "server")?;
+    for address in addresses {
+        for transport in [Transport::Tcp, Transport::Udp] {
+            let to = SocketAddr::new(*address, ECHO_PORT);
+            open_untracked_from(cluster.node(1), client, transport, to)?;
+            for (network, stranger, _) in members.iter().filter(|member| member.0 != "app") {
+                let request = || Connection::open(transport, to, PROBE_TIMEOUT)?.request();
+                ensure!(
+                    stranger.run(request)?.is_err(),
+                    "{network} reaches {to} with {transport:?}"
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn networks_are_isolated_from_each_other_and_from_pods() -> Result {
+    let cluster = Cluster::builder().nodes(3).range(RANGES).start()?;
+    let members = start_members(&cluster)?;
+    let peer_of = |index| peer_of(&members, index);
+    check_isolation(&members)?;
 
     // Neither a container nor a host on the LAN gets in with an address of the network.
     let ((_, victim, addresses), (_, intruder, _)) = (&members[0], &members[1]);

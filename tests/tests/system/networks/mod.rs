@@ -48,7 +48,7 @@ fn is_answered(netns: &Netns, address: IpAddr) -> Result<bool> {
     Ok(EchoSocket::open(netns, address)?.ping(1, 56, Duration::from_millis(250))?.is_some())
 }
 
-fn wait_reach(netns: &Netns, address: IpAddr) -> Result {
+pub(crate) fn wait_reach(netns: &Netns, address: IpAddr) -> Result {
     let what = format!("{} to reach {address}", netns.name());
     wait_until(&what, WAIT_TIMEOUT, || is_answered(netns, address)).map(drop)
 }
@@ -83,7 +83,7 @@ impl Container {
         Ok(Self { netns, attachment })
     }
 
-    fn addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.attachment.addresses.iter().copied()
     }
 }
