@@ -75,9 +75,18 @@ impl Kube {
         service: &Service,
     ) -> Result<Vec<EndpointSlice>, KubeError> {
         let (namespace, name) = (&service.metadata.namespace, &service.metadata.name);
-        let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
         let params = ListParams::default().labels(&format!("{SERVICE_NAME_LABEL}={name}"));
-        Ok(self.list_page(LIST_SLICES, &path, &params).await?.items)
+        let path = |version| {
+            format!("/apis/discovery.k8s.io/{version}/namespaces/{namespace}/endpointslices")
+        };
+        let page = match self.list_page(LIST_SLICES, &path("v1"), &params).await {
+            // Kubernetes 1.20 has only the beta version.
+            Err(KubeError::NotFound(_)) => {
+                self.list_page(LIST_SLICES, &path("v1beta1"), &params).await
+            }
+            result => result,
+        };
+        Ok(page?.items)
     }
 
     /// Requests one page of a list from the API server. A failure does not raise a health
