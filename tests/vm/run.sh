@@ -163,8 +163,10 @@ done
 (cd "$initramfs_root" && find . | busybox cpio -o -H newc) >"$share/initramfs" 2>/dev/null
 
 # A CPU that is stuck for two minutes stops the VM with a stack trace. Under QEMU 7.2, all CPUs can
-# get stuck on the jump instruction of a static key.
+# get stuck on the jump instruction of a static key. The soft lockup detector misses some of these
+# hangs, and RCU's stall detector finds them.
 cmdline="console=$console quiet mitigations=off panic=-1 softlockup_panic=1 watchdog_thresh=60 weft.vm"
+cmdline+=" rcupdate.rcu_cpu_stall_timeout=120 sysctl.kernel.panic_on_rcu_stall=1"
 "${qemu[@]}" -m "${VM_MEMORY:-2G}" -nodefaults -no-reboot -display none -serial "file:$share/console" \
     -kernel "$image" -initrd "$share/initramfs" -append "$cmdline" \
     -fsdev "local,id=files,path=$files,security_model=none,readonly=on,multidevs=remap" \
