@@ -75,6 +75,17 @@ fn capture_underlay(cluster: &Cluster, mark: &[u8]) -> Result<Tap> {
     Tap::start(&cluster.underlay(), mark)
 }
 
+/// Stops a capture, and fails unless it has seen exactly the mesh and WireGuard.
+fn expect_only_encrypted(tap: Tap) -> Result {
+    let (kinds, marked) = tap.stop()?;
+    ensure!(marked == 0, "{marked} frames in the clear");
+    ensure!(
+        kinds == BTreeSet::from([(IPPROTO_UDP, MESH_PORT), (IPPROTO_UDP, ENCRYPTION_PORT)]),
+        "{kinds:?}"
+    );
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs WireGuard: make test-encryption"]
 fn no_pod_traffic_is_readable_on_the_underlay() -> Result {
@@ -85,13 +96,7 @@ fn no_pod_traffic_is_readable_on_the_underlay() -> Result {
     bulk(&pods[0], &pods[1], 200_000)?;
     let fits = pods[0].ping_df(pods[2].address(), pods[0].mtu()?)?;
     ensure!(fits?, "a packet of the pod MTU must fit");
-    let (kinds, marked) = tap.stop()?;
-    ensure!(marked == 0, "{marked} frames in the clear");
-    ensure!(
-        kinds == BTreeSet::from([(IPPROTO_UDP, MESH_PORT), (IPPROTO_UDP, ENCRYPTION_PORT)]),
-        "{kinds:?}"
-    );
-    Ok(())
+    expect_only_encrypted(tap)
 }
 
 #[test]
@@ -109,13 +114,7 @@ fn a_named_network_is_encrypted_and_isolated() -> Result {
     networks::wait_reach(&client.netns, address)?;
     wait_all_reach(&pods, VM_TIMEOUT)?;
     ensure!(pods[2].ping(address)?.is_none(), "a pod reaches the network");
-    let (kinds, marked) = tap.stop()?;
-    ensure!(marked == 0, "{marked} frames in the clear");
-    ensure!(
-        kinds == BTreeSet::from([(IPPROTO_UDP, MESH_PORT), (IPPROTO_UDP, ENCRYPTION_PORT)]),
-        "{kinds:?}"
-    );
-    Ok(())
+    expect_only_encrypted(tap)
 }
 
 #[test]

@@ -4,11 +4,12 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 
 use anyhow::{Context, bail, ensure};
-use weft_proto::api::{LeaseInfo, NetworkInfo};
+use weft_proto::api::NetworkInfo;
 use weft_tests::engines::{DOCKERD, DRIVER, Docker, Host, IMAGE, SiteDns};
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 use crate::fast_path::wait_programs;
+use crate::networks::leases;
 
 const DUAL_STACK: &str = "10.32.0.0/12,fd00:32::/48";
 const BOTH_DRIVERS: &str = "-d weft --ipam-driver weft";
@@ -30,11 +31,6 @@ networks:
     ipam: {driver: weft, config: [subnet: 10.46.1.0/24]}
     internal: true
 ";
-
-fn leases(node: &Node) -> Result<Vec<LeaseInfo>> {
-    let all: Vec<LeaseInfo> = node.request("GET", "/v1/attachments", b"")?.json()?;
-    Ok(all.into_iter().filter(|lease| !lease.host_ifname.is_empty()).collect())
-}
 
 fn networks(node: &Node) -> Result<Vec<NetworkInfo>> {
     node.request("GET", "/v1/networks", b"")?.json()

@@ -8,10 +8,10 @@ use axum::http::{StatusCode, Uri};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use weft_proto::api::LeaseInfo;
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 use super::setup::{Driver, docker_socket, new_namespace, records};
+use crate::networks::leases;
 
 const NETWORK_ID: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 const SUBNET: &str = "10.47.0.0/24";
@@ -34,11 +34,6 @@ fn request_address(driver: &Driver, mac: &str) -> Result {
     let reply = driver.call("IpamDriver.RequestAddress", &request)?;
     ensure!(reply["Address"] == format!("{ADDRESS}/24"), "{reply}");
     Ok(())
-}
-
-fn count_leases(node: &Node) -> Result<usize> {
-    let leases: Vec<LeaseInfo> = node.request("GET", "/v1/attachments", b"")?.json()?;
-    Ok(leases.iter().filter(|lease| !lease.host_ifname.is_empty()).count())
 }
 
 /// Returns the response of a dockerd that has the network, and the container `db` in it.
@@ -91,14 +86,14 @@ fn an_interrupted_start_can_be_repeated_with_its_address() -> Result {
     create_network(&driver)?;
     request_address(&driver, MAC)?;
     request_address(&driver, MAC)?;
-    ensure!(count_leases(node)? == 1);
+    ensure!(leases(node)?.len() == 1);
 
     // Without `--mac-address`, each start has a new MAC. The driver repeats a temporary failure.
     let error = request_address(&driver, other_mac).err().context("two starts have the address")?;
     ensure!(error.to_string().contains("temporary failure"), "{error}");
     driver.call("IpamDriver.ReleaseAddress", &json!({"PoolID": SUBNET, "Address": ADDRESS}))?;
     request_address(&driver, other_mac)?;
-    ensure!(count_leases(node)? == 1);
+    ensure!(leases(node)?.len() == 1);
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use weft_lab::http::Response;
 use weft_lab::netns::Netns;
 use weft_lab::probe::EchoSocket;
-use weft_proto::api::Attachment;
+use weft_proto::api::{Attachment, LeaseInfo};
 use weft_proto::attachment::Alias;
 use weft_proto::names::parse_mac;
 use weft_tests::{Node, Result, WAIT_TIMEOUT, wait_until};
@@ -35,6 +35,12 @@ pub(crate) fn lease(node: &Node, id: &str, network: &Value) -> Result<Attachment
     let response = request_lease(node, id, network)?;
     ensure!(response.is_success(), "{id}: {}", response.text());
     Ok(serde_json::from_slice(&response.body)?)
+}
+
+/// Returns the leases of containers, without the node's own address.
+pub(crate) fn leases(node: &Node) -> Result<Vec<LeaseInfo>> {
+    let all: Vec<LeaseInfo> = node.request("GET", "/v1/attachments", b"")?.json()?;
+    Ok(all.into_iter().filter(|lease| !lease.host_ifname.is_empty()).collect())
 }
 
 pub(crate) fn release(node: &Node, id: &str) -> Result {
