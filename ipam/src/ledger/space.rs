@@ -327,6 +327,12 @@ impl AddressSpace {
         for range in ranges_of_family.filter(|range| self.subnet_around(*range).is_none()) {
             let block = block_bits(range);
             for (first, last) in self.allocatable_gaps(range) {
+                // Only a larger free prefix can replace a whole block, and few gaps have one.
+                if let Some((true, bits, _)) = best
+                    && Span::first_in(family, first, last, bits + 1).is_none()
+                {
+                    continue;
+                }
                 let Some(largest) = Span::largest_in(family, first, last) else { continue };
                 let whole = largest.bits >= block;
                 if best.is_some_and(|(w, bits, _)| (w, bits) >= (whole, largest.bits)) {
