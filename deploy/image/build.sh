@@ -3,7 +3,7 @@
 # usage: deploy/image/build.sh [amd64|arm64]...
 # The default is the host architecture. With both, weft-oci.tar is a multi-arch image, and
 # weft-docker.tar contains only the first.
-#   IMAGE_PROFILE=dist     release profile: 20% smaller, but very slow to build. Reproducible: the
+#   IMAGE_PROFILE=dist     release profile: 25% smaller, but very slow to build. Reproducible: the
 #                          same source and toolchain give identical output in any directory
 #   IMAGE_NAME=NAME:TAG    image name; default: localhost/weft:VERSION
 #   OUT_DIR=DIR            output directory; default: target/image

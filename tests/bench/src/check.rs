@@ -113,8 +113,9 @@ pub(crate) fn run() -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     println!(
-        "\nregression detected: investigate the cause. If it is intended, run make bench-check \
-         RENEW=1 on an idle machine, and commit {} with the reason.",
+        "\nworse than the baseline. Ratios depend on the CPU, so first check whether the previous \
+         commit also fails. If the cost is intended, run make bench-check RENEW=1 on an idle machine, \
+         and commit {} with the reason.",
         path.display()
     );
     Ok(ExitCode::FAILURE)
