@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::geteuid;
 use weft_api::Token;
 use weft_cluster::identity::{node_key, session};
@@ -20,7 +19,7 @@ use weft_config::{Config, ServiceProxyMode};
 use weft_controller::{BootParams, PendingBoot};
 use weft_dataplane::Dataplane;
 use weft_health::startup::StartupConditions;
-use weft_host::{files, panics};
+use weft_host::{files, panics, rlimit};
 use weft_kube::{Kube, cache};
 use weft_mesh::Mesh;
 use weft_overlay::{bootstrap, underlay, wireguard};
@@ -49,7 +48,10 @@ pub fn run(config: Config) -> Result<()> {
         },
     );
     panics::abort_on_panic();
-    raise_file_limit();
+    // Every waiting plugin process holds a connection.
+    if let Err(error) = rlimit::raise_file_limit() {
+        tracing::warn!("cannot raise the open file limit (RLIMIT_NOFILE): {error}");
+    }
     // Use one worker thread. Two would mostly wake each other, and slow work (consensus log, data
     // plane) has its own threads.
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -73,17 +75,6 @@ pub fn run(config: Config) -> Result<()> {
 /// likely cause.
 fn add_root_hint(error: anyhow::Error) -> anyhow::Error {
     if geteuid().is_root() { error } else { error.context("run it as root") }
-}
-
-/// Raises the soft limit on open files to the hard limit. Every waiting plugin process holds a
-/// connection, and processes often start with a soft limit of 1024.
-fn raise_file_limit() {
-    let files = Resource::RLIMIT_NOFILE;
-    let raised =
-        getrlimit(files).and_then(|(_, hard_limit)| setrlimit(files, hard_limit, hard_limit));
-    if let Err(error) = raised {
-        tracing::warn!("cannot raise the open file limit (RLIMIT_NOFILE): {error}");
-    }
 }
 
 /// Why the agent stopped.
@@ -337,14 +328,6 @@ mod tests {
     use weft_testkit::TempDir;
 
     use super::*;
-
-    #[test]
-    fn file_limit_is_raised_to_the_hard_limit() {
-        let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-        setrlimit(Resource::RLIMIT_NOFILE, hard_limit - 1, hard_limit).unwrap();
-        raise_file_limit();
-        assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (hard_limit, hard_limit));
-    }
 
     #[test]
     fn a_kubernetes_node_does_not_start_without_api_access() {

@@ -18,6 +18,7 @@ pub mod panics;
 pub mod pending_tasks;
 pub mod rate_limit;
 pub mod readable;
+pub mod rlimit;
 pub mod text;
 
 pub use locks::lock;

@@ -25,9 +25,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
+use weft_host::rlimit::raise_file_limit;
 pub use weft_proto::api::dns::ResolverEndpoint as Endpoint;
 
 use crate::supervisor::{Command, Supervisor};
@@ -50,8 +50,7 @@ impl Resolver {
     ///
     /// This raises the process's limit on open files, because each pending query needs a socket.
     pub fn start(run_dir: PathBuf) -> io::Result<Self> {
-        let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
-        setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files)?;
+        raise_file_limit()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let supervisor = {
             let _context = runtime.enter();

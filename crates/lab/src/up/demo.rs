@@ -6,9 +6,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Deserialize;
 use serde_json::Value;
+use weft_host::rlimit::raise_file_limit;
 
 use crate::agents::Agent;
 use crate::args::Args;
@@ -48,9 +48,7 @@ struct MapSummary {
 pub(super) fn prepare(args: &Args, settings: &[(String, String)]) -> Result<()> {
     load_balancer::reject_settings("--demo", settings, &["FLOW_HISTORY"])?;
     args.port.map_or(Ok(()), web_ui::check_port)?;
-    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)
-        .context("cannot raise the limit of open files")
+    raise_file_limit().context("cannot raise the limit of open files")
 }
 
 impl Lab {

@@ -6,9 +6,9 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Builder, Handle, Runtime};
+use weft_host::rlimit::raise_file_limit;
 use weft_mesh::net::{Liveness, PeerNet};
 use weft_mesh::{Identity, Mesh, MeshConfig, MeshHandle};
 use weft_proto::names::MESH_PORT;
@@ -199,8 +199,7 @@ fn start_in_batches(runtimes: &[Handle], nodes: usize) -> Result<Vec<MeshHandle>
 fn run_scenarios(row: &mut QuicRow) -> Result<()> {
     let nodes = row.nodes;
     // Each mesh needs a socket.
-    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+    raise_file_limit()?;
     // If memory runs out, the OOM killer should pick this process.
     std::fs::write("/proc/self/oom_score_adj", "1000")?;
     let memory = || memory_mib(std::process::id().cast_signed(), "VmRSS");

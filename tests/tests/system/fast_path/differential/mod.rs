@@ -11,7 +11,7 @@ mod plan;
 mod testbed;
 
 use anyhow::{Context, anyhow, ensure};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use weft_host::rlimit::raise_file_limit;
 use weft_tests::{Result, env};
 
 use self::history::{History, Record};
@@ -127,8 +127,7 @@ fn applications_see_the_same_from_the_first_packet() -> Result {
 }
 
 fn run_suite(suite: Suite) -> Result {
-    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+    raise_file_limit()?;
     let total = env::number("WEFT_HISTORIES").unwrap_or(HISTORIES_PER_BATCH);
     let seeds = env::number("WEFT_SEED").unwrap_or(DEFAULT_SEED)..;
     let mut differences = 0;
