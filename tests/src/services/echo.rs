@@ -108,10 +108,24 @@ impl Connection {
 
     /// Sends one request and waits for the reply.
     pub fn request(&mut self) -> io::Result<Reply> {
+        self.send()?;
+        self.receive()
+    }
+
+    /// Sends one request. Call [`Self::receive`] before sending another.
+    pub fn send(&mut self) -> io::Result<()> {
+        match self {
+            Self::Tcp(stream) => stream.write_all(b"?"),
+            Self::Udp(socket) => socket.send(b"?").map(drop),
+        }
+    }
+
+    /// Waits for the reply to a request.
+    pub fn receive(&mut self) -> io::Result<Reply> {
         let mut buffer = [0; 128];
         let len = match self {
-            Self::Tcp(stream) => stream.write_all(b"?").and_then(|()| stream.read(&mut buffer)),
-            Self::Udp(socket) => socket.send(b"?").and_then(|_| socket.recv(&mut buffer)),
+            Self::Tcp(stream) => stream.read(&mut buffer),
+            Self::Udp(socket) => socket.recv(&mut buffer),
         }?;
         let text = String::from_utf8_lossy(&buffer[..len]);
         let (server, client) = text.split_once(' ').ok_or(io::ErrorKind::UnexpectedEof)?;

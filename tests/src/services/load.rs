@@ -6,14 +6,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use anyhow::{Context, Result, anyhow};
 use weft_lab::netns::Netns;
 
-use super::echo::{Connection, Transport};
+use super::checked::CheckedConnection;
+use super::echo::Transport;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum number of batches in which all long-lived connections are checked. It keeps a round short on a
+/// busy machine: conntrack forgets a new UDP flow after 30 idle seconds, and any proxy may then move it.
+const MAX_BATCHES: usize = 48;
 
 /// Keeps connections busy and opens new ones, over TCP and UDP. UDP requests are never repeated, so
 /// a single lost packet is a failure.
@@ -26,29 +29,21 @@ pub struct Load {
 impl Load {
     /// Opens `count` long-lived connections from `client`, spread over `targets`.
     pub fn start(client: &Netns, targets: &[SocketAddr], count: usize) -> Result<Self> {
-        let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
-        setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
-        let kinds = targets.iter().flat_map(|to| [(Transport::Tcp, *to), (Transport::Udp, *to)]);
-        let open = |(transport, to)| -> Result<_> {
-            let what = || format!("a new {transport:?} connection to {to}");
-            let mut connection =
-                Connection::open(transport, to, REQUEST_TIMEOUT).with_context(what)?;
-            Ok(((transport, to), connection.request().with_context(what)?, connection))
-        };
+        let both = targets.iter().flat_map(|to| [(Transport::Tcp, *to), (Transport::Udp, *to)]);
+        let mut targets = Vec::from_iter(both).into_iter().cycle();
         let mut held =
-            client.run(|| kinds.cycle().take(count).map(open).collect::<Result<Vec<_>>>())??;
+            CheckedConnection::open_all(client, targets.clone().take(count), REQUEST_TIMEOUT)?;
         let stop = Arc::new(AtomicBool::new(false));
         let (stopped, client) = (stop.clone(), client.clone());
         let exercise = move || -> Result<usize> {
             let mut opened = 0;
             loop {
                 let is_last_round = stopped.load(Ordering::Relaxed);
-                for (kind, first, connection) in &mut held {
-                    let reply = connection
-                        .request()
-                        .with_context(|| format!("{kind:?} broke: {first:?}"))?;
-                    ensure!(reply == *first, "{kind:?} moved from {first:?} to {reply:?}");
-                    open(*kind)?;
+                let batches = held.chunks_mut(count.div_ceil(MAX_BATCHES));
+                for (batch, target) in batches.zip(&mut targets) {
+                    batch.iter_mut().try_for_each(CheckedConnection::send)?;
+                    batch.iter_mut().try_for_each(CheckedConnection::check_reply)?;
+                    CheckedConnection::open(target, REQUEST_TIMEOUT)?;
                     opened += 1;
                     std::thread::sleep(REQUEST_INTERVAL);
                 }

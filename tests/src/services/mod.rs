@@ -1,5 +1,6 @@
 //! Objects, servers and clients for tests and benchmarks of Services.
 
+pub mod checked;
 pub mod echo;
 pub mod held;
 pub mod load;

@@ -270,7 +270,10 @@ fn cut_power(cluster: &mut KubeCluster, pod: &PodNetns) -> Result<String> {
         Vec::from_iter(spare_addresses(cluster, 200).into_iter().map(|it| (it, ECHO_PORT).into()));
     let mut held = HeldConnections::open(cluster.outside(), &inbound, 1000)?;
     ensure!(
-        held.0.iter().all(|(reply, _)| reply.client == Family::of(reply.client).control_plane()),
+        held.0
+            .iter()
+            .map(|it| it.first_reply.client)
+            .all(|ip| ip == Family::of(ip).control_plane()),
         "the client IP was lost"
     );
     held.0.extend(

@@ -99,7 +99,7 @@ fn survive_rehash(config: &str, script: &str) -> Result {
     }
 
     let mut held = HeldConnections::open(&lab.outside(), &both_families(ROUTED_IP)?, 1500)?;
-    held.0.retain(|(reply, _)| reply.server != "a");
+    held.0.retain(|it| it.first_reply.server != "a");
     held.0.extend(HeldConnections::open(&lab.pods[1].netns(), &egress::outside_servers()?, 100)?.0);
     held.survive(|| {
         lab.cluster.node_mut(3).restart()?;

@@ -24,7 +24,7 @@ fn connections_survive_a_power_cut_of_the_owner_and_its_return_without_the_api_s
         Ok(std::fs::read_to_string(&cache)?.contains(VIP.0[1]))
     })?;
     let mut held = HeldConnections::open(&lab.outside(), &both_families(VIP)?, 1500)?;
-    let mut lost = Vec::from_iter(held.0.extract_if(.., |(reply, _)| reply.server == "a"));
+    let mut lost = Vec::from_iter(held.0.extract_if(.., |it| it.first_reply.server == "a"));
     lab.api()?.stop()?;
     let count = held.0.len();
     held.survive(|| {
@@ -40,9 +40,9 @@ fn connections_survive_a_power_cut_of_the_owner_and_its_return_without_the_api_s
         Ok(())
     })?;
     // No node has this connection any more, so the client must not be left waiting.
-    let (_, orphan) = lost.first_mut().context("no connection reached n1")?;
+    let orphan = lost.first_mut().context("no connection reached n1")?;
     wait_until("a reset", 3 * WAIT_TIMEOUT, || {
-        Ok(orphan.request().is_err_and(|it| it.kind() == ErrorKind::ConnectionReset))
+        Ok(orphan.connection.request().is_err_and(|it| it.kind() == ErrorKind::ConnectionReset))
     })?;
     held.survive(|| {
         lab.power_on(1)?;
