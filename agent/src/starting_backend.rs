@@ -127,6 +127,11 @@ impl StartingBackend {
     /// Returns the conditions that say why the agent is not up.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let mut all = lock(&self.waits).clone();
+        // A denial that blocks the startup is among the waits. Any other denial must not come
+        // first, because the first condition is reported as the reason why the agent is not up.
+        if all.is_empty() {
+            return all;
+        }
         let denied = self.kube.as_ref().and_then(access_denied);
         all.extend(denied.filter(|d| all.iter().all(|known| known.reason != d.reason)));
         all

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use anyhow::{Context, ensure};
 use weft_lab::netns::Netns;
 use weft_proto::api::{Health, KubernetesStatus, Reason};
-use weft_tests::apiserver::{Verb, objects};
+use weft_tests::apiserver::{Effect, Verb, objects};
 use weft_tests::conditions::{
     CONDITION_TIMEOUT, find_condition, wait_api, wait_condition, wait_no_condition,
 };
@@ -153,6 +153,29 @@ fn the_agent_falls_back_to_endpoints_if_the_service_address_is_dead() -> Result 
             Ok(kubernetes_status(node)?.via == Some(real.to_string()))
         })?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_denial_that_does_not_block_the_startup_is_not_reported_as_its_cause() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).kubernetes().stopped().start()?;
+    let api = cluster.api()?;
+    // The agent can start without its Node, but not without the key.
+    api.deny(Verb::Get, "nodes");
+    let slow_key = api.inject(Some(Verb::Get), "secrets", Effect::Delay(CONDITION_TIMEOUT), None);
+    cluster.node_mut(1).start()?;
+    let node = cluster.node(1);
+    node.wait_log(&["ERROR", "get nodes", "missing: "], CONDITION_TIMEOUT)?;
+    let status = node.status()?;
+    ensure!(status.health == Health::Broken, "it cannot serve pods: {:?}", status.conditions);
+    let reasons = node.agent()?.readiness()?.reasons;
+    ensure!(!reasons.concat().contains("get nodes"), "{reasons:?}");
+
+    cluster.api()?.remove_rule(slow_key);
+    cluster.wait_ready()?;
+    let denial = wait_condition(cluster.node(1), &Reason::KubernetesDenied)?;
+    ensure!(denial.health == Health::Degraded, "{denial:?}");
+    ensure!(denial.message.contains("get nodes"), "{denial:?}");
     Ok(())
 }
 
