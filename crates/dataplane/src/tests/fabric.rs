@@ -9,6 +9,7 @@ use nix::sys::socket::{getsockopt, sockopt};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 
+use super::forged::assert_spoofing_fails;
 use super::ns::{apply_intent, attach, pod, web_port};
 use crate::intent::{Intent, PeerIntent, PodIntent};
 use crate::{DataplaneConfig, DataplaneHandle};
@@ -156,10 +157,11 @@ fn pods_reach_each_other_and_nothing_else_passes() {
             assert!(is_reported_unreachable(from, unused), "{} to {unused}", from.name);
         }
     }
-    // A pod cannot spoof its source address. With a different MAC it receives no replies.
-    a.sh("ip addr add 10.32.1.99/32 dev eth0");
-    assert!(!a.try_sh("ping -q -c1 -W1 -I 10.32.1.99 10.32.1.3").0);
-    assert!(!a.try_sh("ping -q -c1 -W1 -I 10.32.1.99 10.32.2.3").0);
+    // A pod cannot spoof its source address, toward its own node's pods or another node's.
+    for (victim, _, pod) in [&fabric.pods[1], &fabric.pods[3]] {
+        assert_spoofing_fails(a, "10.32.1.99".parse().unwrap(), victim, pod.addresses[0]);
+    }
+    // With a different MAC it receives no replies.
     let gateway = a.sh("ip neigh show 169.254.1.1 | cut -d' ' -f5");
     let with_mac = |mac: &str| {
         // Changing the MAC flushes the permanent neighbor entries.

@@ -9,6 +9,7 @@ use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 
 use super::fabric::is_reported_unreachable;
+use super::forged::assert_spoofing_fails;
 use super::ns::{apply_intent, attach, pod};
 use crate::intent::{Intent, PeerIntent, PodIntent};
 use crate::{DataplaneConfig, DataplaneHandle};
@@ -119,9 +120,8 @@ impl Pair {
         assert!(!a.try_sh(&format!("ping -q -c1 -W1 -M do -s {} 10.32.2.2", mtu - 27)).0);
         assert!(!a.try_sh(&format!("ping -q -c1 -W1 -M do -s {} fd00:77::2:2", mtu - 47)).0);
         // A pod cannot spoof its source address.
-        for (spoofed, victim) in [("10.32.1.99", "10.32.1.3"), ("fd00:77::1:99", "fd00:77::1:3")] {
-            a.sh(&format!("ip addr add {spoofed} dev eth0"));
-            assert!(!a.try_sh(&format!("ping -q -c1 -W1 -I {spoofed} {victim}")).0, "{spoofed}");
+        for (spoofed, victim) in addresses(1, 99).into_iter().zip(addresses(1, 3)) {
+            assert_spoofing_fails(a, spoofed, &self.pods[1].0, victim);
         }
         // Nothing needs repair, and unassigned addresses are unreachable.
         for (ns, handle) in &self.nodes {

@@ -1,7 +1,7 @@
 //! Tests that packets forged by a pod or a host process are never trusted.
 
 use super::ns::Start as _;
-use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use weft_proto::id::NodeId;
@@ -116,6 +116,21 @@ fn recv_text(socket: &UdpSocket) -> String {
     String::from_utf8_lossy(&data[..length]).into_owned()
 }
 
+/// Asserts that the pod `from` reaches `address` in the pod `to`, but not with the source address
+/// `spoofed`. A failed ping would prove nothing, because no reply can reach a spoofed address.
+pub(super) fn assert_spoofing_fails(from: &Ns, spoofed: IpAddr, to: &Ns, address: IpAddr) {
+    let server = bind_udp(to, &SocketAddr::new(address, 0).to_string());
+    let send = |source: &str, data: &[u8]| {
+        bind_udp(from, source).send_to(data, server.local_addr().unwrap()).unwrap();
+    };
+    from.sh(&format!("ip addr add {spoofed} dev eth0 nodad"));
+    send(&SocketAddr::new(spoofed, 0).to_string(), b"spoofed");
+    // Otherwise the kernel may choose this address as the source of later packets.
+    from.sh(&format!("ip addr flush dev eth0 to {spoofed}"));
+    send(if address.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" }, b"true");
+    assert_eq!(recv_text(&server), "true", "{spoofed} to {address}");
+}
+
 fn send_to_vxlan_port(from: &Ns, to: &str, data: &[u8]) {
     send_to(from, (to, VXLAN_PORT), data);
 }
@@ -145,7 +160,7 @@ fn assert_forgeries_are_dropped(fabric: &Fabric) {
          'ip daddr 10.96.0.1 udp dport 6784 dnat to 192.0.2.1:6784' \
          'ip daddr 10.96.0.2 udp dport 6784 dnat to 192.0.2.2:6784' '}' '}' | nft -f -");
     for (n, (victim, _, at)) in [(1, &fabric.pods[1]), (2, &fabric.pods[2])] {
-        let std::net::IpAddr::V4(to) = at.addresses[0] else { panic!("{at:?}") };
+        let IpAddr::V4(to) = at.addresses[0] else { panic!("{at:?}") };
         let socket = bind_udp(victim, "0.0.0.0:4000");
         let tunnelled = |data: &str| vxlan_payload(n, to, data);
         let (underlay, overlay) = (format!("192.0.2.{n}"), format!("10.32.{n}.1"));
