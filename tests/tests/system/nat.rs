@@ -75,13 +75,21 @@ fn is_behind_nat(node: &Node) -> bool {
     node.spec().state_dir().join("behind-nat").exists()
 }
 
+fn wait_behind_nat(nodes: &[Node]) -> Result<Duration> {
+    wait_until("the nodes to detect that they are behind NAT", CONVERGENCE_TIMEOUT, || {
+        Ok(nodes.iter().all(is_behind_nat))
+    })
+}
+
 #[test]
 fn ten_agents_in_four_sites_form_one_cluster() -> Result {
     let started = Instant::now();
     let (mut cluster, routers) = start_cluster("prefer", &THREE_SITES)?;
+    // All agents may respond to each other before the last one has detected NAT.
+    wait_behind_nat(&cluster.nodes()[1..])?;
     wait_all_respond(&cluster)?;
     println!("all agents connected after {:?}", started.elapsed());
-    ensure!(!is_behind_nat(cluster.node(1)) && cluster.nodes()[1..].iter().all(is_behind_nat));
+    ensure!(!is_behind_nat(cluster.node(1)));
     ensure!(cluster.node(1).mesh_counter("packets_relayed")? > 0);
     let pods = cluster.add_pods(1)?;
     cluster.assert_unique(&pods)?;
@@ -172,9 +180,7 @@ fn the_reachable_node_may_itself_be_behind_a_router() -> Result {
     routers.collect::<Result<Vec<_>>>()?[0].forward_ports()?;
     start_agents(&mut cluster)?;
     wait_all_respond(&cluster)?;
-    wait_until("all nodes to detect that they are behind NAT", CONVERGENCE_TIMEOUT, || {
-        Ok(cluster.nodes().iter().all(is_behind_nat))
-    })?;
+    wait_behind_nat(cluster.nodes())?;
     cluster.node_mut(1).restart()?;
     wait_all_respond(&cluster).map(drop)
 }
