@@ -10,7 +10,7 @@
 #   make test-engines             all tests with Docker, podman and Nomad, on Docker 20.10, 26 and the
 #                                 newest version; DOCKER=trixie: only on that Debian suite's version
 #   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run;
-#                                 JOBS=3: three tests at a time, with nextest
+#                                 JOBS=2: two tests at a time, with nextest
 #   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
 #                                 DIR; PROXY=iptables: kube-proxy's mode; FAMILY=4 or 6: single stack
 #   make e2e-upgrade [FROM=v0.1.0]   upgrade, roll back and remove weft on Kubernetes, with all features
@@ -212,11 +212,13 @@ test-kernels: IN_VM := _program:: debug_info:: loading:: \
     first_packet::tcp::one_port first_packet::tcp::conntrack_follows \
     load_balancer::modes::addresses_move_with_the_default load_balancer::forwarding::large_datagrams \
     return_path::large_datagrams return_path::pods_with_an_egress_ip return_path::a_pod_with_its_default \
-    networks::isolation::a_path_for networks::isolation::containers_take
-test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf nf_conntrack_netlink \
-    nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq nft_nat nft_numgen \
-    nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 nft_fwd_netdev nft_hash \
-    nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6
+    networks::isolation::a_path_for networks::isolation::containers_take \
+    networks::isolation::networks_are_isolated_from
+# Loading these on demand would use up the startup timeout of the first test's agents.
+test-encryption test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf \
+    nf_conntrack_netlink nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq \
+    nft_nat nft_numgen nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 \
+    nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6
 test-kernels: TEST_BINARIES := programs system
 test-kernels: IGNORED :=
 test-kernels: SUITES := bullseye bookworm
