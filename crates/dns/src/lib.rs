@@ -35,8 +35,9 @@ impl ResponseReader {
         let answers = match packet.transport? {
             TransportSlice::Udp(datagram) => Answer::parse(datagram.payload()),
             TransportSlice::Tcp(segment) => {
-                let key = (SocketAddr::new(client, segment.destination_port()), server);
-                let messages = self.streams.add_segment(key, &segment, now);
+                let client = SocketAddr::new(client, segment.destination_port());
+                let server = SocketAddr::new(server, segment.source_port());
+                let messages = self.streams.add_segment(client, server, &segment, now);
                 messages.iter().flat_map(|message| Answer::parse(message)).collect()
             }
             _ => return None,

@@ -2,9 +2,13 @@
 //!
 //! Only streams whose SYN-ACK was seen are read. Guessing message boundaries would be unsafe: a client
 //! can make a segment start inside a TXT record that imitates a response.
+//!
+//! Addresses and ports do not identify a stream, because segments are read before the kernel undoes
+//! DNAT. A client may use one port for connections to a Service and to the Service's endpoint, or to
+//! two Services with the same endpoint. Sequence numbers tell such streams apart.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use etherparse::TcpSlice;
@@ -14,13 +18,19 @@ pub(crate) const MAX_STREAMS: usize = 1024;
 const MAX_BUFFERED_BYTES: usize = 2 << 20;
 /// Maximum number of segments that one stream keeps while an earlier segment is missing.
 const MAX_OUT_OF_ORDER_SEGMENTS: usize = 64;
+/// A segment that is further than this from a stream's next sequence number belongs to another stream.
+const MAX_SEQUENCE_DISTANCE: u32 = 1 << 20;
 
-/// A client's address and port, and the server's address.
-type StreamKey = (SocketAddr, IpAddr);
+/// The field order keeps each client's streams together in a sorted map.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct StreamKey {
+    client: SocketAddr,
+    server: SocketAddr,
+    initial_sequence: u32,
+}
 
 #[derive(Debug)]
 struct Stream {
-    initial_sequence: u32,
     next_sequence: u32,
     /// The beginning of the next message, with its length prefix.
     partial: Vec<u8>,
@@ -33,13 +43,16 @@ struct Stream {
 impl Stream {
     fn new(initial_sequence: u32, used_at: Instant) -> Self {
         Self {
-            initial_sequence,
             next_sequence: initial_sequence.wrapping_add(1),
             partial: Vec::new(),
             out_of_order: Vec::new(),
             has_fin: false,
             used_at,
         }
+    }
+
+    fn distance_to(&self, sequence: u32) -> u32 {
+        sequence.wrapping_sub(self.next_sequence).cast_signed().unsigned_abs()
     }
 
     fn add_payload(&mut self, sequence: u32, payload: &[u8]) {
@@ -81,15 +94,19 @@ impl Streams {
     /// Returns the DNS messages that a segment completes.
     pub(crate) fn add_segment(
         &mut self,
-        key: StreamKey,
+        client: SocketAddr,
+        server: SocketAddr,
         segment: &TcpSlice<'_>,
         now: Instant,
     ) -> Vec<Vec<u8>> {
         let sequence = segment.sequence_number();
-        let mut stream = match self.remove(key) {
+        let new_key = StreamKey { client, server, initial_sequence: sequence };
+        let known =
+            self.find(client, server, sequence).and_then(|key| Some((key, self.remove(key)?)));
+        let (key, mut stream) = match known {
             _ if segment.rst() => return Vec::new(),
-            Some(known) if !segment.syn() || known.initial_sequence == sequence => known,
-            _ if segment.syn() => Stream::new(sequence, now),
+            Some((key, stream)) if !segment.syn() || key == new_key => (key, stream),
+            _ if segment.syn() => (new_key, Stream::new(sequence, now)),
             _ => return Vec::new(),
         };
         stream.add_payload(sequence.wrapping_add(segment.syn().into()), segment.payload());
@@ -106,6 +123,19 @@ impl Streams {
         messages
     }
 
+    /// Returns the stream that a segment with this sequence number belongs to.
+    fn find(&self, client: SocketAddr, server: SocketAddr, sequence: u32) -> Option<StreamKey> {
+        let key = |initial_sequence| StreamKey { client, server, initial_sequence };
+        // A long stream has moved away from its first sequence number, which a repeated SYN-ACK has.
+        if self.open.contains_key(&key(sequence)) {
+            return Some(key(sequence));
+        }
+        let candidates = self.open.range(key(0)..=key(u32::MAX));
+        let (distance, nearest) =
+            candidates.map(|(key, it)| (it.distance_to(sequence), *key)).min()?;
+        (distance <= MAX_SEQUENCE_DISTANCE).then_some(nearest)
+    }
+
     fn remove(&mut self, key: StreamKey) -> Option<Stream> {
         self.open.remove(&key).inspect(|it| self.buffered_bytes -= it.buffered_bytes())
     }
@@ -113,7 +143,7 @@ impl Streams {
     /// Removes the least recently used stream of the client with the highest total `cost`.
     fn evict(&mut self, cost: fn(&Stream) -> usize) -> Option<Stream> {
         let all = Vec::from_iter(self.open.iter().filter(|(_, it)| cost(it) > 0));
-        let by_client = all.chunk_by(|((one, _), _), ((next, _), _)| one.ip() == next.ip());
+        let by_client = all.chunk_by(|(one, _), (next, _)| one.client.ip() == next.client.ip());
         let largest =
             by_client.max_by_key(|own| own.iter().map(|(_, it)| cost(it)).sum::<usize>())?;
         let (key, _) = largest.iter().min_by_key(|(_, it)| it.used_at)?;

@@ -46,8 +46,20 @@ fn send(
     sequence: u32,
     payload: &[u8],
 ) -> usize {
-    let tcp =
-        TcpHeader { syn: payload.is_empty(), ack: true, ..TcpHeader::new(53, port, sequence, 9) };
+    let tcp = TcpHeader { syn: payload.is_empty(), ..header(port, sequence) };
+    send_with_header(reader, client, &tcp, payload)
+}
+
+fn header(client_port: u16, sequence: u32) -> TcpHeader {
+    TcpHeader { ack: true, ..TcpHeader::new(53, client_port, sequence, 9) }
+}
+
+fn send_with_header(
+    reader: &mut ResponseReader,
+    client: u8,
+    tcp: &TcpHeader,
+    payload: &[u8],
+) -> usize {
     let ip = Ipv4Header::new(
         20 + payload.len() as u16,
         64,
@@ -101,6 +113,35 @@ fn a_message_inside_another_or_in_an_unknown_stream_is_ignored() {
     send(reader, (1, 1), 0, &[]);
     send(reader, (1, 1), 1, &[1, 0]);
     assert_eq!(send(reader, (1, 1), 3, &framed_response()), 0);
+}
+
+#[test]
+fn streams_with_the_same_addresses_and_ports_do_not_disturb_each_other() {
+    let message = framed_response();
+    let (first, second, length) = (u32::MAX - 1, 1 << 24, message.len() as u32);
+    let end = header(1, second + 1 + length);
+    for end in [TcpHeader { fin: true, ..end.clone() }, TcpHeader { rst: true, ..end }] {
+        let reader = &mut ResponseReader::default();
+        send(reader, (1, 1), first, &[]);
+        send(reader, (1, 1), first + 1, &message[..5]);
+        send(reader, (1, 1), second, &[]);
+        assert_eq!(send(reader, (1, 1), second + 1, &message), 1);
+        // The copy arrives when the second stream is no longer known.
+        for _ in 0..2 {
+            send_with_header(reader, 1, &end, &[]);
+        }
+        assert_eq!(send(reader, (1, 1), second + 1 + length, &message), 0);
+        assert_eq!(send(reader, (1, 1), first.wrapping_add(6), &message[5..]), 1);
+    }
+}
+
+#[test]
+fn a_new_connection_replaces_a_stream_whose_end_was_not_seen() {
+    let (reader, message) = (&mut ResponseReader::default(), framed_response());
+    send(reader, (1, 1), 0, &[]);
+    send(reader, (1, 1), 1, &message[..5]);
+    send(reader, (1, 1), 5, &[]);
+    assert_eq!(send(reader, (1, 1), 6, &message), 1);
 }
 
 #[test]

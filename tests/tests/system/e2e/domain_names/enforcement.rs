@@ -103,6 +103,31 @@ fn large_answers_and_busy_sockets_are_read_despite_the_fast_path() -> Result {
     Ok(())
 }
 
+/// After DNAT, the responses on both connections have the same addresses and ports.
+#[test]
+#[ignore = "needs CoreDNS: make e2e"]
+fn connections_from_one_port_to_the_dns_service_and_to_its_pod_are_both_read() -> Result {
+    let lab = Lab::start(&[])?;
+    lab.allow(NAMES)?;
+    let (web, dns_pod) = (lab.netns("shop/web"), lab.inner.pods["kube-system/dns"].address);
+    web.exec(&["sysctl", "net.ipv4.ip_local_port_range=40000 40000"])?;
+    web.run(|| -> Result {
+        let mut numbers = 0..;
+        let mut use_client = |client: &mut DnsClient| {
+            let name = format!("a{}.test", numbers.next().unwrap_or_default());
+            connect(client.resolve(&name, Family::V4)?[0]).map(drop)
+        };
+        let mut direct = DnsClient::open(Transport::Tcp, dns_pod)?;
+        use_client(&mut direct)?;
+        let mut through_service = DnsClient::open(Transport::Tcp, DNS_IP)?;
+        use_client(&mut direct)?;
+        use_client(&mut through_service)?;
+        drop(through_service);
+        (0..10).try_for_each(|_| use_client(&mut direct))
+    })??;
+    lab.ensure_no_denials()
+}
+
 #[test]
 #[ignore = "needs CoreDNS: make e2e"]
 fn new_addresses_do_not_move_other_connections_to_the_slow_path() -> Result {
