@@ -8,7 +8,9 @@ use crate::fast_path::{start_without_capabilities, wait_fast_path_status};
 
 #[test]
 fn the_plugin_loads_the_programs() -> Result {
-    let mut lab = start_lab("c")?;
+    // Do not wait for the first agent to attach its own programs.
+    let mut lab = Lab::start(&[("FAST_PATH", "first-packet")])?;
+    lab.serve("c")?;
     lab.cluster.node_mut(1).terminate()?;
     start_without_capabilities(&mut lab.cluster, "-bpf,-sys_admin,-perfmon,-net_raw")?;
     let request = lab.node(1).spec().run_dir().join(weft_proto::names::BPF_REQUEST_FILE);

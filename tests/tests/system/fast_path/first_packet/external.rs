@@ -6,9 +6,7 @@ use weft_tests::stream::bulk_in;
 
 use super::*;
 use crate::fast_path::underlay::assert_no_checksum_errors;
-use crate::fast_path::{
-    dial_from, forwarded_packets, install_forward_counters, reset_on_close, wait_programs,
-};
+use crate::fast_path::{dial_from, forwarded_packets, install_forward_counters, reset_on_close};
 use crate::service_proxy::lab::{OUTSIDE_IP, wait_servers};
 
 const REQUESTS: u64 = 200;

@@ -141,7 +141,7 @@ fn ten_times_as_many_flows_as_the_table_holds_all_work() -> Result {
     let clients = lab.cluster.add_pods_on(&[1; 6])?;
     for node in lab.cluster.nodes() {
         node.exec(&["sysctl", "net.netfilter.nf_conntrack_udp_timeout=3600"])?;
-        crate::fast_path::wait_programs(node)?;
+        wait_programs(node)?;
     }
     let mut connections = open_each_kind(&lab)?;
     let (load, to) = (start_load(&lab, 'b')?, CLUSTER_IP.at(Family::V6)?);

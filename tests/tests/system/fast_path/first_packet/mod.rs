@@ -21,6 +21,7 @@ use weft_proto::Family;
 use weft_tests::services::echo::{Connection, Transport};
 use weft_tests::{Node, Result, WAIT_TIMEOUT, wait_until};
 
+use super::wait_programs;
 use crate::service_proxy::lab::{CLUSTER_IP, Lab, connect};
 
 const KINDS: [(Family, Transport); 4] = [
@@ -30,9 +31,16 @@ const KINDS: [(Family, Transport); 4] = [
     (Family::V6, Transport::Udp),
 ];
 
+/// Starts a cluster, and waits until every pod has the programs. Pods get them at different times.
+fn start_lab_without_service() -> Result<Lab> {
+    let lab = Lab::start(&[("FAST_PATH", "first-packet")])?;
+    lab.cluster.nodes().iter().try_for_each(wait_programs)?;
+    Ok(lab)
+}
+
 /// Starts a cluster whose Service has these endpoints.
 fn start_lab(endpoints: &str) -> Result<Lab> {
-    let lab = Lab::start(&[("FAST_PATH", "first-packet")])?;
+    let lab = start_lab_without_service()?;
     lab.serve(endpoints)?;
     Ok(lab)
 }

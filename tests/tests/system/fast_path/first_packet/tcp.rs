@@ -50,7 +50,7 @@ impl Ends {
 
 impl Setup {
     fn start() -> Result<Self> {
-        let lab = Lab::start(&[("FAST_PATH", "first-packet")])?;
+        let lab = start_lab_without_service()?;
         let (address, ports) = (lab.pod_ip('c', Family::V4)?, json!([{"port": PORT}]));
         let frontend = SocketAddr::new(CLUSTER_IP.ip(Family::V4)?, PORT);
         lab.api()?.put(&service("tcp", &json!({"clusterIP": frontend.ip(), "ports": ports})))?;
