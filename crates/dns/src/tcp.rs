@@ -5,7 +5,7 @@
 //!
 //! Addresses and ports do not identify a stream, because segments are read before the kernel undoes
 //! DNAT. A client may use one port for connections to a Service and to the Service's endpoint, or to
-//! two Services with the same endpoint. Sequence numbers tell such streams apart.
+//! two Services with the same endpoint. Sequence and acknowledgment numbers tell such streams apart.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,10 +18,11 @@ pub(crate) const MAX_STREAMS: usize = 1024;
 const MAX_BUFFERED_BYTES: usize = 2 << 20;
 /// Maximum number of segments that one stream keeps while an earlier segment is missing.
 const MAX_OUT_OF_ORDER_SEGMENTS: usize = 64;
-/// A segment that is further than this from a stream's next sequence number belongs to another stream.
+/// Maximum distance in bytes between a segment and its stream. A new SYN-ACK within this distance
+/// replaces the stream.
 const MAX_SEQUENCE_DISTANCE: u32 = 1 << 20;
 
-/// The field order keeps each client's streams together in a sorted map.
+/// Identifies a stream. `client` comes first, so that each client's streams are adjacent in a sorted map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct StreamKey {
     client: SocketAddr,
@@ -32,6 +33,7 @@ struct StreamKey {
 #[derive(Debug)]
 struct Stream {
     next_sequence: u32,
+    last_acknowledgment: u32,
     /// The beginning of the next message, with its length prefix.
     partial: Vec<u8>,
     /// The sequence numbers and payloads of the segments after a gap.
@@ -41,9 +43,10 @@ struct Stream {
 }
 
 impl Stream {
-    fn new(initial_sequence: u32, used_at: Instant) -> Self {
+    fn new(syn_ack: &TcpSlice<'_>, used_at: Instant) -> Self {
         Self {
-            next_sequence: initial_sequence.wrapping_add(1),
+            next_sequence: syn_ack.sequence_number().wrapping_add(1),
+            last_acknowledgment: syn_ack.acknowledgment_number(),
             partial: Vec::new(),
             out_of_order: Vec::new(),
             has_fin: false,
@@ -51,8 +54,13 @@ impl Stream {
         }
     }
 
-    fn distance_to(&self, sequence: u32) -> u32 {
-        sequence.wrapping_sub(self.next_sequence).cast_signed().unsigned_abs()
+    /// Returns how far a segment is from this stream's position, in either direction of the connection.
+    fn distance_to(&self, segment: &TcpSlice<'_>) -> u32 {
+        let distance = |a: u32, b: u32| a.wrapping_sub(b).cast_signed().unsigned_abs();
+        let sent = distance(segment.sequence_number(), self.next_sequence);
+        let received = distance(segment.acknowledgment_number(), self.last_acknowledgment);
+        // A RST may lack the ACK flag.
+        if segment.ack() { sent.max(received) } else { sent }
     }
 
     fn add_payload(&mut self, sequence: u32, payload: &[u8]) {
@@ -102,14 +110,20 @@ impl Streams {
         let sequence = segment.sequence_number();
         let new_key = StreamKey { client, server, initial_sequence: sequence };
         let known =
-            self.find(client, server, sequence).and_then(|key| Some((key, self.remove(key)?)));
+            self.find(client, server, segment).and_then(|key| Some((key, self.remove(key)?)));
         let (key, mut stream) = match known {
             _ if segment.rst() => return Vec::new(),
             Some((key, stream)) if !segment.syn() || key == new_key => (key, stream),
-            _ if segment.syn() => (new_key, Stream::new(sequence, now)),
+            _ if segment.syn() => (new_key, Stream::new(segment, now)),
             _ => return Vec::new(),
         };
-        stream.add_payload(sequence.wrapping_add(segment.syn().into()), segment.payload());
+        if !segment.syn() {
+            stream.last_acknowledgment = segment.acknowledgment_number();
+        }
+        // The ACK after a FIN would wait forever for the FIN's sequence number.
+        if !segment.payload().is_empty() || segment.fin() {
+            stream.add_payload(sequence.wrapping_add(segment.syn().into()), segment.payload());
+        }
         (stream.has_fin, stream.used_at) = (stream.has_fin || segment.fin(), now);
         let messages = std::iter::from_fn(|| stream.take_message()).collect();
         if !stream.has_fin || !stream.out_of_order.is_empty() {
@@ -123,16 +137,21 @@ impl Streams {
         messages
     }
 
-    /// Returns the stream that a segment with this sequence number belongs to.
-    fn find(&self, client: SocketAddr, server: SocketAddr, sequence: u32) -> Option<StreamKey> {
+    /// Returns the stream that a segment belongs to.
+    fn find(
+        &self,
+        client: SocketAddr,
+        server: SocketAddr,
+        segment: &TcpSlice<'_>,
+    ) -> Option<StreamKey> {
         let key = |initial_sequence| StreamKey { client, server, initial_sequence };
-        // A long stream has moved away from its first sequence number, which a repeated SYN-ACK has.
-        if self.open.contains_key(&key(sequence)) {
-            return Some(key(sequence));
+        // A duplicate SYN-ACK matches its stream at any distance.
+        if segment.syn() && self.open.contains_key(&key(segment.sequence_number())) {
+            return Some(key(segment.sequence_number()));
         }
         let candidates = self.open.range(key(0)..=key(u32::MAX));
         let (distance, nearest) =
-            candidates.map(|(key, it)| (it.distance_to(sequence), *key)).min()?;
+            candidates.map(|(key, it)| (it.distance_to(segment), *key)).min()?;
         (distance <= MAX_SEQUENCE_DISTANCE).then_some(nearest)
     }
 

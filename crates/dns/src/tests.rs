@@ -126,7 +126,7 @@ fn streams_with_the_same_addresses_and_ports_do_not_disturb_each_other() {
         send(reader, (1, 1), first + 1, &message[..5]);
         send(reader, (1, 1), second, &[]);
         assert_eq!(send(reader, (1, 1), second + 1, &message), 1);
-        // The copy arrives when the second stream is no longer known.
+        // The duplicate arrives after the second stream is removed, and must not close the first.
         for _ in 0..2 {
             send_with_header(reader, 1, &end, &[]);
         }
@@ -136,10 +136,57 @@ fn streams_with_the_same_addresses_and_ports_do_not_disturb_each_other() {
 }
 
 #[test]
+fn streams_with_close_sequence_numbers_differ_by_acknowledgment_or_server_port() {
+    let (plain, message) = (header(1, 10), framed_response());
+    let others = [
+        TcpHeader { acknowledgment_number: 1 << 24, ..plain.clone() },
+        TcpHeader { source_port: 1053, ..plain },
+    ];
+    for other in others {
+        let reader = &mut ResponseReader::default();
+        send(reader, (1, 1), 0, &[]);
+        send_with_header(reader, 1, &TcpHeader { syn: true, ..other.clone() }, &[]);
+        assert_eq!(send(reader, (1, 1), 1, &message), 1);
+        let data = TcpHeader { sequence_number: 11, ..other };
+        assert_eq!(send_with_header(reader, 1, &data, &message), 1);
+    }
+}
+
+#[test]
+fn a_long_stream_survives_a_duplicate_syn_ack_and_the_start_of_another_stream() {
+    let (reader, message) = (&mut ResponseReader::default(), framed_response());
+    let (count, payload) = (1000, message.repeat(1000));
+    let at = |index: u32| {
+        let offset = index * payload.len() as u32;
+        TcpHeader { acknowledgment_number: 9 + offset, ..header(1, 1 + offset) }
+    };
+    send(reader, (1, 1), 0, &[]);
+    // The first stream later reaches the initial sequence number of this one.
+    send(reader, (1, 1), at(50).sequence_number, &[]);
+    for index in 0..60 {
+        assert_eq!(send_with_header(reader, 1, &at(index), &payload), count);
+    }
+    send(reader, (1, 1), 0, &[]);
+    assert_eq!(send_with_header(reader, 1, &at(60), &payload), count);
+}
+
+#[test]
+fn a_stream_ends_when_the_data_before_its_fin_arrives() {
+    let (reader, message) = (&mut ResponseReader::default(), framed_response());
+    let end = 1 + message.len() as u32;
+    send(reader, (1, 1), 0, &[]);
+    send_with_header(reader, 1, &TcpHeader { fin: true, ..header(1, end) }, &[]);
+    send_with_header(reader, 1, &header(1, end + 1), &[]);
+    assert_eq!(send(reader, (1, 1), 1, &message), 1);
+    assert_eq!(send(reader, (1, 1), end, &message), 0);
+}
+
+#[test]
 fn a_new_connection_replaces_a_stream_whose_end_was_not_seen() {
     let (reader, message) = (&mut ResponseReader::default(), framed_response());
     send(reader, (1, 1), 0, &[]);
     send(reader, (1, 1), 1, &message[..5]);
+    // If both streams were kept, both would now expect sequence number 6.
     send(reader, (1, 1), 5, &[]);
     assert_eq!(send(reader, (1, 1), 6, &message), 1);
 }
