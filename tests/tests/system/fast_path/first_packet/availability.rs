@@ -8,7 +8,7 @@ use crate::fast_path::{start_without_capabilities, wait_fast_path_status};
 
 #[test]
 fn the_plugin_loads_the_programs() -> Result {
-    // Do not wait for the first agent to attach its own programs.
+    // `start_lab` would wait for the agent's programs, but this test needs those of the plugin.
     let mut lab = Lab::start(&[("FAST_PATH", "first-packet")])?;
     lab.serve("c")?;
     lab.cluster.node_mut(1).terminate()?;

@@ -31,7 +31,7 @@ const KINDS: [(Family, Transport); 4] = [
     (Family::V6, Transport::Udp),
 ];
 
-/// Starts a cluster, and waits until every pod has the programs. Pods get them at different times.
+/// Starts a cluster, and waits until the programs are attached to every pod's veth.
 fn start_lab_without_service() -> Result<Lab> {
     let lab = Lab::start(&[("FAST_PATH", "first-packet")])?;
     lab.cluster.nodes().iter().try_for_each(wait_programs)?;

@@ -33,7 +33,7 @@ fn count_by_server(
 fn short_connections_bypass_conntrack_with_correct_checksums() -> Result {
     const COUNT: usize = 200;
     let lab = start_lab("bc")?;
-    // Each node starts to admit connections on its own schedule.
+    // Each node starts to bypass conntrack at a different time.
     let remote = (lab.pod_ip('c', Family::V4)?, ECHO_PORT).into();
     for node in lab.cluster.nodes() {
         open_untracked_from(node, &lab.pod('a'), Transport::Tcp, remote)?;
