@@ -503,24 +503,31 @@ pub fn drops_everything(rule: &[u8]) -> bool {
     drops
 }
 
-/// Returns the pod CIDRs in `ranges` that another program's nftables rule is assumed to allow:
-/// those that it mentions, or all if it matches all of weft's interfaces. A rule that drops or
-/// rejects allows none.
+/// Returns the pod CIDRs in `ranges` whose traffic another program's rule accepts or passes to another
+/// chain. The rule must match the CIDR or all of weft's interfaces, and nothing else.
 pub fn allowed_ranges(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
-    let mut allowed = BTreeSet::new();
+    let mut allowed: BTreeSet<IpNet> = ranges.iter().copied().collect();
+    let (mut names_pods, mut accepts, mut has_loaded_family) = (false, false, false);
     for (name, data) in expressions(rule) {
+        let number = |kind| attr(data, kind).and_then(be32);
+        let compares_family = std::mem::take(&mut has_loaded_family);
         match name.as_str() {
-            "cmp" => allowed
-                .extend(ranges.iter().filter(|range| refers_to_range(cmp_value(data), range))),
-            "reject" => return BTreeSet::new(),
-            "target" if is_xt_extension(data, "REJECT") => return BTreeSet::new(),
-            "immediate" if verdict(data) == Some(NF_DROP.cast_unsigned()) => {
-                return BTreeSet::new();
+            "meta" => has_loaded_family = number(2) == Some(NFT_META_NFPROTO),
+            "payload" | "bitwise" | "counter" | "log" => {}
+            "match" if is_xt_extension(data, "comment") => {}
+            "cmp" if compares_family => {}
+            "cmp" if number(2) == Some(NFT_CMP_EQ) => {
+                names_pods = true;
+                allowed.retain(|range| refers_to_range(cmp_value(data), range));
             }
-            _ => {}
+            "immediate" => {
+                let code = verdict(data).map(u32::cast_signed);
+                accepts = matches!(code, Some(NF_ACCEPT | NFT_JUMP | NFT_GOTO));
+            }
+            _ => return BTreeSet::new(),
         }
     }
-    allowed
+    if names_pods && accepts { allowed } else { BTreeSet::new() }
 }
 
 fn refers_to_range(value: &[u8], range: &IpNet) -> bool {

@@ -137,6 +137,35 @@ fn input_accept_does_not_count_as_forward_accept() {
     assert!(forward_drops(&handle).is_empty());
 }
 
+/// Rules that mention the pods, but do not accept the traffic between them.
+const INSUFFICIENT_RULES: [&str; 6] = [
+    "-s 10.32.0.0/12 -j NFLOG --nflog-group 5",
+    "-i weft+",
+    "-o weft+ -p tcp --syn -j TCPMSS --clamp-mss-to-pmtu",
+    "! -s 10.32.0.0/12 -j ACCEPT",
+    "-s 10.32.0.0/12 -m conntrack --ctstate ESTABLISHED -j ACCEPT",
+    "-d 10.32.0.0/12 -p tcp --dport 80 -j ACCEPT",
+];
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_rule_that_only_mentions_pods_does_not_replace_the_accept_rules() {
+    let ns = node("fwd");
+    ns.sh("iptables-nft -P FORWARD DROP");
+    let handle = start(&ns);
+    let has_accepts =
+        || list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|two| two == ACCEPTS);
+    eventually("the accept rules", has_accepts);
+    for rule in INSUFFICIENT_RULES {
+        // The repair of the deleted rule shows that the agent has seen the new one.
+        ns.sh(&format!(
+            "printf '*filter\\n-A FORWARD {rule}\\n-D FORWARD 1\\nCOMMIT\\n' | iptables-nft-restore -n"
+        ));
+        eventually(rule, has_accepts);
+    }
+    assert!(forward_drops(&handle).is_empty());
+}
+
 /// Verdict maps are not inspected, but they never lead to the base chain of another hook.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
