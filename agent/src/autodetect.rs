@@ -1,5 +1,5 @@
 //! Fills in the settings that depend on the node or the cluster, before the rest of the startup
-//! reads them: the pod CIDR and the address that `UPLINK` selects.
+//! reads them: the pod CIDR and the underlay address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use weft_config::Config;
 use weft_controller::pod_cidr;
 use weft_health::startup::{StartupConditions, show_wait};
 use weft_kube::Kube;
-use weft_overlay::uplink;
+use weft_overlay::{peer_network, uplink};
 
 use crate::host_checks::HOST_CHECKS;
 use crate::listeners::Listeners;
@@ -29,7 +29,11 @@ pub(crate) async fn complete_config(
     stop: impl Future<Output = ()>,
 ) -> Result<bool> {
     let Some(kube) = kube else {
-        uplink::apply(config).map_err(|it| anyhow!("{}; {}", it.message, it.hint))?;
+        if config.has_explicit_uplink() {
+            uplink::apply(config).map_err(|it| anyhow!("{}; {}", it.message, it.hint))?;
+        } else {
+            peer_network::select_uplink(config).await?;
+        }
         return Ok(true);
     };
     if !pod_cidr::is_automatic(config) && uplink::apply(config).is_ok() {

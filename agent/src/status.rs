@@ -149,6 +149,7 @@ impl StatusReporter {
         all.extend(self.conditions.all());
         let view = self.mesh.view();
         all.extend(self.monitor.path_conditions(&view));
+        all.extend(self.monitor.public_tunnel_condition(&view));
         let own = (self.dataplane.mtu(), self.config.encryption);
         all.extend(peer_diagnostics::mtu_mismatch_condition(&view, self.me, own));
         all.extend(self.policy.feed_conditions());

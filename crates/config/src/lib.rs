@@ -41,7 +41,9 @@ pub use misspelled::Misspelled;
 pub use multicast::MulticastDomains;
 pub use services::{NodePortAddresses, ServiceProxyMode};
 pub use uplink::UplinkSelector;
-pub use value::{ApiCallers, IpallocInit, LogFormat, is_target, parse_duration, parse_range};
+pub use value::{
+    ApiCallers, IpallocInit, LogFormat, is_private, is_target, parse_duration, parse_range,
+};
 pub use vars::{VARS, Var, var};
 
 use reader::Reader;
@@ -339,6 +341,12 @@ impl Config {
         }
     }
 
+    /// Returns true if the operator has set `UPLINK` or `NODE_IP`.
+    pub fn has_explicit_uplink(&self) -> bool {
+        let is_set = |name| matches!(self.source_of(name), Some(Source::Env(_) | Source::Flag(_)));
+        is_set("UPLINK") && !self.uplink.is_empty() || is_set("NODE_IP") && self.node_ip.is_some()
+    }
+
     /// Returns the parsed [`Self::log_filter`].
     pub fn log_targets(&self) -> Targets {
         log::parse_targets(&self.log_filter).unwrap_or_default()
@@ -398,7 +406,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         |text: &str| if text.is_empty() { Ok(None) } else { value::absolute_path(text).map(Some) };
 
     let ranges = r.get("IPALLOC_RANGE", Vec::new(), value::ranges);
-    for net in ranges.iter().filter(|net| !value::is_private(net)) {
+    for net in ranges.iter().filter(|net| !is_private(net)) {
         r.warnings.push(format!(
             "IPALLOC_RANGE={net} is not a private range: pods cannot reach Internet hosts in it"
         ));

@@ -136,8 +136,8 @@ const PRIVATE_RANGES: &[&str] = &[
     "fc00::/7",
 ];
 
-/// Returns true if pods in this range cannot shadow any Internet host.
-pub(super) fn is_private(net: &IpNet) -> bool {
+/// Returns true if `net` is in a private range, which is not routed on the Internet.
+pub fn is_private(net: &IpNet) -> bool {
     PRIVATE_RANGES.iter().any(|p| p.parse::<IpNet>().is_ok_and(|p| p.contains(net)))
 }
 

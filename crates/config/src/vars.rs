@@ -402,8 +402,8 @@ pub const VARS: &[Var] = &[
         .example("192.0.2.1")
         .help("the address at which other nodes reach this node, its underlay address")
         .details(
-            "The default is the Node's InternalIPs or, without Kubernetes, the addresses that the \
-             default routes use. Never set a fixed value in a DaemonSet.",
+            "The default is the Node's InternalIPs or, without Kubernetes, the address from \
+             which a new node reaches KUBE_PEERS. Never set a fixed value in a DaemonSet.",
         ),
     Var::new(
         CLUSTER,

@@ -41,6 +41,7 @@ mod reaper;
 mod repair_conflicts;
 mod rp_filter_check;
 mod shared;
+pub mod source_address;
 pub mod survey;
 pub mod sysctl_paths;
 pub mod takeover;

@@ -24,6 +24,7 @@ use crate::liveness::Liveness;
 use crate::peer_diagnostics::{self, add_firewall_hint, no_underlay_condition};
 use crate::probe::driver::ProbeDriver;
 use crate::probe::{Fault, SOURCE_PORTS, Verdict, ports};
+use crate::public_tunnels;
 use crate::routes::{RouteTable, next_hop};
 use crate::wireguard::{Encryption, mark_encrypted, with_encryption};
 
@@ -32,6 +33,8 @@ pub struct OverlayMonitor {
     pub(crate) config: Arc<Config>,
     pub(crate) me: NodeId,
     pub(crate) underlay: Vec<IpAddr>,
+    /// Whether neither the operator nor Kubernetes has chosen the underlay address.
+    pub(crate) is_uplink_automatic: bool,
     pub(crate) mesh: MeshHandle,
     pub(crate) dataplane: DataplaneHandle,
     pub(crate) routes: watch::Receiver<RouteTable>,
@@ -198,6 +201,18 @@ impl OverlayMonitor {
             mode: mode.to_owned(),
             ..mark_encrypted(members, &peers, &report.live)
         })
+    }
+
+    /// Returns a condition if encryption is off and a tunnel leads to a public address. With
+    /// encryption on, `PeerUnencrypted` reports the unencrypted tunnels.
+    pub fn public_tunnel_condition(&self, view: &MeshView) -> Option<Condition> {
+        if self.config.encryption != EncryptionMode::Off {
+            return None;
+        }
+        let peers = Arc::clone(&self.routes.borrow().peers);
+        let public = peers.iter().filter(|(_, peer)| public_tunnels::is_public(peer.underlay));
+        let public = public.map(|(node, peer)| (view.name_of(*node), peer.underlay));
+        public_tunnels::condition(public.collect(), self.is_uplink_automatic)
     }
 
     /// Returns true if encryption is required, but no WireGuard tunnel to `peer` or its relay works.

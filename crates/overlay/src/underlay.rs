@@ -337,7 +337,7 @@ async fn watch_uplink(watcher: &UnderlayWatcher) {
         let replacement = uplink::replacement(&watcher.config).await;
         confirmations = if replacement.is_some() { confirmations + 1 } else { 0 };
         if let Some(address) = replacement.filter(|_| confirmations == CONFIRMATION_POLLS) {
-            watcher.restart.request(format!("UPLINK now selects the underlay address {address}"));
+            watcher.restart.request(format!("the uplink's address is now {address}"));
         }
     }
 }

@@ -17,7 +17,7 @@ const NO_MATCH_HINT: &str = "bring up that interface with an address, or correct
 
 /// Returns the interface and address that `UPLINK` selects on this host, or `None` if `UPLINK` is
 /// not set. Fails if no entry matches.
-fn resolve(config: &Config) -> Result<Option<(String, IpAddr)>> {
+pub(crate) fn resolve(config: &Config) -> Result<Option<(String, IpAddr)>> {
     if config.uplink.is_empty() {
         return Ok(None);
     }

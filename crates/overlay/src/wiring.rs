@@ -29,6 +29,7 @@ use crate::liveness::reports::ReportRelay;
 use crate::membership::Membership;
 use crate::monitor::OverlayMonitor;
 use crate::nat::{self, NatTraversal};
+use crate::peer_network::report_difference;
 use crate::probe::driver::ProbeDriver;
 use crate::probe::{self, ports};
 use crate::routes::RouteTable;
@@ -118,6 +119,10 @@ impl Overlay {
             consensus: consensus.clone(),
             table: Mutex::new(OverlayTable::stored(&config)),
         });
+        let is_uplink_automatic = inputs.kube.is_none() && !config.has_explicit_uplink();
+        if is_uplink_automatic {
+            tasks.add(report_difference(config.clone(), underlay.clone(), conditions.clone()));
+        }
         let needs_internal_ips = !config.uplink.is_empty() && inputs.policy.is_some();
         tasks.add(addresses::follow(addresses.clone(), inputs.policy));
         if let Some(kube) = inputs.kube.filter(|_| needs_internal_ips) {
@@ -228,6 +233,7 @@ impl Overlay {
             mesh: mesh.clone(),
             probes: probes.clone(),
             peer_ports,
+            is_uplink_automatic,
             liveness: inputs.liveness,
             underlay,
             dataplane,

@@ -1,4 +1,4 @@
-//! `UPLINK` on nodes that have a private link in addition to the one with their InternalIP.
+//! The choice of the uplink on nodes that have a private link in addition to a public one.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use serde_json::json;
 use weft_lab::netns::Netns;
-use weft_proto::api::Reason;
+use weft_proto::api::{Health, Reason};
 use weft_tests::apiserver::objects;
-use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
+use weft_tests::conditions::{CONDITION_TIMEOUT, find_condition, wait_condition, wait_healthy};
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::tap::Tap;
 use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
@@ -223,4 +223,68 @@ fn a_pod_that_starts_while_the_uplink_is_missing_gets_the_uplinks_mtu() -> Resul
     wait_condition(node, &Reason::NoUnderlay)?;
     assert_eq!(node.add_pod()?.mtu()?, PRIVATE_MTU - VXLAN_OVERHEAD);
     Ok(())
+}
+
+/// Creates two stopped nodes without `NODE_IP`, whose default routes use public addresses.
+fn create_public_hosts() -> Result<Cluster> {
+    Cluster::builder().nodes(2).underlay("203.0.113.0/24").env("NODE_IP", "").stopped().start()
+}
+
+fn list_private_peers(cluster: &mut Cluster) {
+    for number in [1, 2] {
+        "192.168.77.1 192.168.77.2".clone_into(&mut cluster.node_mut(number).spec_mut().peers);
+    }
+}
+
+#[test]
+fn new_nodes_use_the_network_of_their_peers_and_never_fall_back() -> Result {
+    let mut cluster = create_public_hosts()?;
+    list_private_peers(&mut cluster);
+    let pods = start_on_private_link(&mut cluster)?;
+    assert_eq!(public_frames(&cluster, &pods)?, 0);
+    wait_healthy(cluster.nodes())?;
+    let node = cluster.node_mut(1);
+    assert_eq!(find_condition(&node.status()?, &Reason::UplinkDiffers), None);
+
+    // After a boot, the private interface gets its address late, and gets another one.
+    node.terminate()?;
+    node.netns().ip("addr flush dev priv1\n")?;
+    node.start()?;
+    assert_eq!(node.wait_exit(WAIT_TIMEOUT)?, Some(1));
+    node.wait_log(&["reaches KUBE_PEERS from 192.168.77.1/24"], WAIT_TIMEOUT)?;
+    node.netns().ip("addr add 192.168.77.9/24 dev priv1\n")?;
+    node.start()?;
+    wait_underlay(node, "192.168.77.9")?;
+    assert_eq!(public_frames(&cluster, &pods)?, 0);
+    Ok(())
+}
+
+#[test]
+fn existing_nodes_keep_their_public_addresses_and_report_it() -> Result {
+    let mut cluster = create_public_hosts()?;
+    let pods = start_on_private_link(&mut cluster)?;
+    list_private_peers(&mut cluster);
+    let node = cluster.node_mut(1);
+    node.restart()?;
+    let hint = wait_condition(node, &Reason::UplinkDiffers)?.hint;
+    ensure!(hint.contains("UPLINK=192.168.77.0/24"), "{hint}");
+    assert_eq!(node.status()?.node.underlay, [node.plan.address]);
+    assert_eq!(wait_condition(node, &Reason::UnencryptedPublicTunnel)?.health, Health::Degraded);
+
+    node.spec_mut().env.push(("UPLINK".to_owned(), "eth0".to_owned()));
+    node.restart()?;
+    assert_eq!(wait_condition(node, &Reason::UnencryptedPublicTunnel)?.health, Health::Ok);
+    assert_eq!(find_condition(&node.status()?, &Reason::UplinkDiffers), None);
+    ensure!(public_frames(&cluster, &pods)? > 0, "the tunnels have moved");
+    Ok(())
+}
+
+#[test]
+fn a_new_node_on_the_private_network_reaches_a_member_on_the_public_one() -> Result {
+    let mut cluster = create_public_hosts()?;
+    list_private_peers(&mut cluster);
+    cluster.node_mut(1).spec_mut().env.push(("UPLINK".to_owned(), "eth0".to_owned()));
+    let pods = start_on_private_link(&mut cluster)?;
+    cluster.assert_reachable(&pods)?;
+    wait_condition(cluster.node(2), &Reason::UnencryptedPublicTunnel).map(drop)
 }

@@ -135,7 +135,7 @@ pub(crate) fn is_address(target: &str) -> bool {
 }
 
 /// Resolves a target to socket addresses.
-pub(crate) async fn resolve(target: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
+pub async fn resolve(target: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
     static LOOKUPS: Resolver = Resolver::new();
     let (host, port) = parse(target, default_port)?;
     if let Ok(address) = host.parse::<IpAddr>() {
