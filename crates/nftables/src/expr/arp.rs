@@ -82,10 +82,10 @@ impl Rule {
     /// Writes the register into the network header, and updates no checksum.
     pub(super) fn store_network_field(self, offset: u32, len: u32) -> Self {
         self.expr("payload", |w| {
-            w.attr_be32(2, NFT_PAYLOAD_NETWORK_HEADER);
-            w.attr_be32(3, offset);
-            w.attr_be32(4, len);
-            w.attr_be32(5, REG);
+            w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
+            w.attr_be32(NFTA_PAYLOAD_OFFSET, offset);
+            w.attr_be32(NFTA_PAYLOAD_LEN, len);
+            w.attr_be32(NFTA_PAYLOAD_SREG, REG);
         })
     }
 }

@@ -10,9 +10,9 @@ impl Rule {
     /// Loads a random number below `modulus` into `reg`.
     pub fn load_random(self, reg: u32, modulus: u32) -> Self {
         self.expr("numgen", |w| {
-            w.attr_be32(1, reg);
-            w.attr_be32(2, modulus);
-            w.attr_be32(3, NFT_NG_RANDOM);
+            w.attr_be32(NFTA_NG_DREG, reg);
+            w.attr_be32(NFTA_NG_MODULUS, modulus);
+            w.attr_be32(NFTA_NG_TYPE, NFT_NG_RANDOM);
         })
     }
 
@@ -36,11 +36,11 @@ impl Rule {
         timeout: Duration,
     ) -> Self {
         self.expr("dynset", |w| {
-            w.attr_str(1, map);
-            w.attr_be32(3, operation);
-            w.attr_be32(4, key);
-            w.attr_be32(5, value);
-            w.attr(6, &(timeout.as_millis() as u64).to_be_bytes());
+            w.attr_str(NFTA_DYNSET_SET_NAME, map);
+            w.attr_be32(NFTA_DYNSET_OP, operation);
+            w.attr_be32(NFTA_DYNSET_SREG_KEY, key);
+            w.attr_be32(NFTA_DYNSET_SREG_DATA, value);
+            w.attr(NFTA_DYNSET_TIMEOUT, &(timeout.as_millis() as u64).to_be_bytes());
         })
     }
 
@@ -82,9 +82,9 @@ impl Rule {
     /// Matches if the route to the destination leads back out of the input interface.
     pub fn routed_to_input_interface(self) -> Self {
         self.expr("fib", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, NFT_FIB_RESULT_OIF);
-            w.attr_be32(3, NFTA_FIB_F_DADDR | NFTA_FIB_F_IIF);
+            w.attr_be32(NFTA_FIB_DREG, REG);
+            w.attr_be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIF);
+            w.attr_be32(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR | NFTA_FIB_F_IIF);
         })
         .differs(REG, &[0; 4])
     }
@@ -92,8 +92,8 @@ impl Rule {
     /// Drops the packet and replies with ICMP "port unreachable".
     pub fn reject_port_unreachable(self) -> Self {
         self.expr("reject", |w| {
-            w.attr_be32(1, NFT_REJECT_ICMPX_UNREACH);
-            w.attr_u8(2, NFT_REJECT_ICMPX_PORT_UNREACH);
+            w.attr_be32(NFTA_REJECT_TYPE, NFT_REJECT_ICMPX_UNREACH);
+            w.attr_u8(NFTA_REJECT_ICMP_CODE, NFT_REJECT_ICMPX_PORT_UNREACH);
         })
     }
 }

@@ -24,17 +24,17 @@ impl Rule {
     /// Loads the conntrack field `key`.
     pub(super) fn load_ct(self, key: u32) -> Self {
         self.expr("ct", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, key);
+            w.attr_be32(NFTA_CT_DREG, REG);
+            w.attr_be32(NFTA_CT_KEY, key);
         })
     }
 
     /// Loads the conntrack field `key` of the original or the reply direction into `reg`.
     fn load_directed_ct(self, key: u32, reply: bool, reg: u32) -> Self {
         self.expr("ct", |w| {
-            w.attr_be32(1, reg);
-            w.attr_be32(2, key);
-            w.attr_u8(3, reply.into());
+            w.attr_be32(NFTA_CT_DREG, reg);
+            w.attr_be32(NFTA_CT_KEY, key);
+            w.attr_u8(NFTA_CT_DIRECTION, reply.into());
         })
     }
 
@@ -133,9 +133,9 @@ impl Rule {
     /// before conntrack.
     pub fn set_original_zone(self, zone: u16) -> Self {
         self.load_immediate(REG, &zone.to_ne_bytes()).expr("ct", |w| {
-            w.attr_be32(2, NFT_CT_ZONE);
-            w.attr_u8(3, 0);
-            w.attr_be32(4, REG);
+            w.attr_be32(NFTA_CT_KEY, NFT_CT_ZONE);
+            w.attr_u8(NFTA_CT_DIRECTION, 0);
+            w.attr_be32(NFTA_CT_SREG, REG);
         })
     }
 
@@ -181,8 +181,8 @@ impl Rule {
     /// while no rule used labels.
     pub fn add_label(self, label: u128) -> Self {
         self.load_immediate(REG, &label.to_ne_bytes()).expr("ct", |w| {
-            w.attr_be32(2, NFT_CT_LABELS);
-            w.attr_be32(4, REG);
+            w.attr_be32(NFTA_CT_KEY, NFT_CT_LABELS);
+            w.attr_be32(NFTA_CT_SREG, REG);
         })
     }
 
@@ -193,9 +193,9 @@ impl Rule {
         info[146..148].copy_from_slice(&XT_CONNTRACK_STATE.to_ne_bytes());
         info[150..152].copy_from_slice(&states.to_ne_bytes());
         self.expr("match", |w| {
-            w.attr_str(1, "conntrack");
-            w.attr_be32(2, 3);
-            w.attr(3, &info);
+            w.attr_str(NFTA_MATCH_NAME, "conntrack");
+            w.attr_be32(NFTA_MATCH_REV, 3);
+            w.attr(NFTA_MATCH_INFO, &info);
         })
     }
 

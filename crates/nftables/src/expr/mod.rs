@@ -49,34 +49,34 @@ impl Rule {
     }
 
     fn expr(mut self, name: &str, data: impl FnOnce(&mut Writer)) -> Self {
-        self.w.nest(1, |w| {
-            w.attr_str(1, name);
-            w.nest(2, data);
+        self.w.nest(NFTA_LIST_ELEM, |w| {
+            w.attr_str(NFTA_EXPR_NAME, name);
+            w.nest(NFTA_EXPR_DATA, data);
         });
         self
     }
 
     fn meta(self, key: u32, reg: u32) -> Self {
         self.expr("meta", |w| {
-            w.attr_be32(1, reg);
-            w.attr_be32(2, key);
+            w.attr_be32(NFTA_META_DREG, reg);
+            w.attr_be32(NFTA_META_KEY, key);
         })
     }
 
     /// Sets a field of the packet's metadata to the value in [`REG`].
     fn store_meta(self, key: u32) -> Self {
         self.expr("meta", |w| {
-            w.attr_be32(2, key);
-            w.attr_be32(3, REG);
+            w.attr_be32(NFTA_META_KEY, key);
+            w.attr_be32(NFTA_META_SREG, REG);
         })
     }
 
     fn payload(self, base: u32, offset: u32, len: u32, reg: u32) -> Self {
         self.expr("payload", |w| {
-            w.attr_be32(1, reg);
-            w.attr_be32(2, base);
-            w.attr_be32(3, offset);
-            w.attr_be32(4, len);
+            w.attr_be32(NFTA_PAYLOAD_DREG, reg);
+            w.attr_be32(NFTA_PAYLOAD_BASE, base);
+            w.attr_be32(NFTA_PAYLOAD_OFFSET, offset);
+            w.attr_be32(NFTA_PAYLOAD_LEN, len);
         })
     }
 
@@ -100,20 +100,20 @@ impl Rule {
 
     fn compare(self, reg: u32, op: u32, value: &[u8]) -> Self {
         self.expr("cmp", |w| {
-            w.attr_be32(1, reg);
-            w.attr_be32(2, op);
-            w.nest(3, |w| w.attr(1, value));
+            w.attr_be32(NFTA_CMP_SREG, reg);
+            w.attr_be32(NFTA_CMP_OP, op);
+            w.nest(NFTA_CMP_DATA, |w| w.attr(NFTA_DATA_VALUE, value));
         })
     }
 
     /// Converts the loaded number, which is `bytes` long, from host to network byte order.
     fn network_order(self, bytes: u32) -> Self {
         self.expr("byteorder", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, REG);
-            w.attr_be32(3, NFT_BYTEORDER_HTON);
-            w.attr_be32(4, bytes);
-            w.attr_be32(5, bytes);
+            w.attr_be32(NFTA_BYTEORDER_SREG, REG);
+            w.attr_be32(NFTA_BYTEORDER_DREG, REG);
+            w.attr_be32(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON);
+            w.attr_be32(NFTA_BYTEORDER_LEN, bytes);
+            w.attr_be32(NFTA_BYTEORDER_SIZE, bytes);
         })
     }
 
@@ -130,11 +130,11 @@ impl Rule {
     fn bitwise(self, reg: u32, mask: &[u8], xor: &[u8]) -> Self {
         let len = u32::try_from(mask.len()).unwrap_or(0);
         self.expr("bitwise", |w| {
-            w.attr_be32(1, reg);
-            w.attr_be32(2, reg);
-            w.attr_be32(3, len);
-            w.nest(4, |w| w.attr(1, mask));
-            w.nest(5, |w| w.attr(1, xor));
+            w.attr_be32(NFTA_BITWISE_SREG, reg);
+            w.attr_be32(NFTA_BITWISE_DREG, reg);
+            w.attr_be32(NFTA_BITWISE_LEN, len);
+            w.nest(NFTA_BITWISE_MASK, |w| w.attr(NFTA_DATA_VALUE, mask));
+            w.nest(NFTA_BITWISE_XOR, |w| w.attr(NFTA_DATA_VALUE, xor));
         })
     }
 
@@ -322,10 +322,10 @@ impl Rule {
     /// Matches if the key that starts at `reg` is in `set`. For a map, loads the value into `to`.
     pub fn lookup(self, set: &str, reg: u32, to: Option<u32>) -> Self {
         self.expr("lookup", |w| {
-            w.attr_str(1, set);
-            w.attr_be32(2, reg);
+            w.attr_str(NFTA_LOOKUP_SET, set);
+            w.attr_be32(NFTA_LOOKUP_SREG, reg);
             if let Some(to) = to {
-                w.attr_be32(3, to);
+                w.attr_be32(NFTA_LOOKUP_DREG, to);
             }
         })
     }
@@ -333,9 +333,9 @@ impl Rule {
     /// Matches if the key that starts at `reg` is not in `set`.
     pub fn not_in(self, set: &str, reg: u32) -> Self {
         self.expr("lookup", |w| {
-            w.attr_str(1, set);
-            w.attr_be32(2, reg);
-            w.attr_be32(5, NFT_LOOKUP_F_INV);
+            w.attr_str(NFTA_LOOKUP_SET, set);
+            w.attr_be32(NFTA_LOOKUP_SREG, reg);
+            w.attr_be32(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
         })
     }
 
@@ -366,16 +366,16 @@ impl Rule {
 
     fn load_address_type(self, fib_flags: u32) -> Self {
         self.expr("fib", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, NFT_FIB_RESULT_ADDRTYPE);
-            w.attr_be32(3, fib_flags);
+            w.attr_be32(NFTA_FIB_DREG, REG);
+            w.attr_be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
+            w.attr_be32(NFTA_FIB_FLAGS, fib_flags);
         })
     }
 
     fn load_immediate(self, reg: u32, value: &[u8]) -> Self {
         self.expr("immediate", |w| {
-            w.attr_be32(1, reg);
-            w.nest(2, |w| w.attr(1, value));
+            w.attr_be32(NFTA_IMMEDIATE_DREG, reg);
+            w.nest(NFTA_IMMEDIATE_DATA, |w| w.attr(NFTA_DATA_VALUE, value));
         })
     }
 
@@ -387,19 +387,19 @@ impl Rule {
     /// Adds a counter, as iptables does for every rule.
     pub fn counter(self) -> Self {
         self.expr("counter", |w| {
-            w.attr(1, &[0; 8]);
-            w.attr(2, &[0; 8]);
+            w.attr(NFTA_COUNTER_BYTES, &[0; 8]);
+            w.attr(NFTA_COUNTER_PACKETS, &[0; 8]);
         })
     }
 
     pub fn verdict(self, code: i32, chain: Option<&str>) -> Self {
         self.expr("immediate", |w| {
-            w.attr_be32(1, 0);
-            w.nest(2, |w| {
-                w.nest(2, |w| {
-                    w.attr_be32(1, code.cast_unsigned());
+            w.attr_be32(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
+            w.nest(NFTA_IMMEDIATE_DATA, |w| {
+                w.nest(NFTA_DATA_VERDICT, |w| {
+                    w.attr_be32(NFTA_VERDICT_CODE, code.cast_unsigned());
                     if let Some(chain) = chain {
-                        w.attr_str(2, chain);
+                        w.attr_str(NFTA_VERDICT_CHAIN, chain);
                     }
                 });
             });
@@ -416,7 +416,8 @@ impl Rule {
 
     /// Drops a TCP packet and replies with a reset.
     pub fn reject_with_reset(self) -> Self {
-        self.l4proto(IPPROTO_TCP).expr("reject", |w| w.attr_be32(1, NFT_REJECT_TCP_RST))
+        self.l4proto(IPPROTO_TCP)
+            .expr("reject", |w| w.attr_be32(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST))
     }
 
     /// Matches `ct state established,related`.
@@ -500,9 +501,9 @@ impl Rule {
     /// Sends the first `bytes` bytes of the packet to an NFLOG group.
     pub fn log(self, prefix: &str, group: u16, bytes: u32) -> Self {
         self.expr("log", |w| {
-            w.attr(1, &group.to_be_bytes());
-            w.attr_str(2, prefix);
-            w.attr_be32(3, bytes);
+            w.attr(NFTA_LOG_GROUP, &group.to_be_bytes());
+            w.attr_str(NFTA_LOG_PREFIX, prefix);
+            w.attr_be32(NFTA_LOG_SNAPLEN, bytes);
         })
     }
 
@@ -520,12 +521,12 @@ impl Rule {
         data: impl FnOnce(&mut Writer),
     ) -> Self {
         self.expr("dynset", |w| {
-            w.attr_str(1, set);
-            w.attr_be32(3, NFT_DYNSET_OP_UPDATE);
-            w.attr_be32(4, reg);
-            w.nest(7, |w| {
-                w.attr_str(1, name);
-                w.nest(2, data);
+            w.attr_str(NFTA_DYNSET_SET_NAME, set);
+            w.attr_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
+            w.attr_be32(NFTA_DYNSET_SREG_KEY, reg);
+            w.nest(NFTA_DYNSET_EXPR, |w| {
+                w.attr_str(NFTA_EXPR_NAME, name);
+                w.nest(NFTA_EXPR_DATA, data);
             });
         })
     }
@@ -541,8 +542,8 @@ impl Rule {
     /// Clamps the TCP MSS option to what the route allows. The rule must also match the protocol.
     pub fn clamp_mss(self) -> Self {
         self.expr("rt", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, NFT_RT_TCPMSS);
+            w.attr_be32(NFTA_RT_DREG, REG);
+            w.attr_be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
         })
         .network_order(2)
         .store_mss()
@@ -556,18 +557,18 @@ impl Rule {
     /// Sets the TCP MSS option to the value in [`REG`]. The kernel never raises it.
     fn store_mss(self) -> Self {
         self.expr("exthdr", |w| {
-            w.attr_be32(7, REG);
-            w.attr_u8(2, TCPOPT_MSS);
-            w.attr_be32(3, 2);
-            w.attr_be32(4, 2);
-            w.attr_be32(6, NFT_EXTHDR_OP_TCPOPT);
+            w.attr_be32(NFTA_EXTHDR_SREG, REG);
+            w.attr_u8(NFTA_EXTHDR_TYPE, TCPOPT_MSS);
+            w.attr_be32(NFTA_EXTHDR_OFFSET, 2);
+            w.attr_be32(NFTA_EXTHDR_LEN, 2);
+            w.attr_be32(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT);
         })
     }
 }
 
 /// Writes the attributes of a `limit` expression.
 fn write_limit(w: &mut Writer, per_second: u64, burst: u32) {
-    w.attr(1, &per_second.to_be_bytes());
-    w.attr(2, &1_u64.to_be_bytes());
-    w.attr_be32(3, burst);
+    w.attr(NFTA_LIMIT_RATE, &per_second.to_be_bytes());
+    w.attr(NFTA_LIMIT_UNIT, &1_u64.to_be_bytes());
+    w.attr_be32(NFTA_LIMIT_BURST, burst);
 }

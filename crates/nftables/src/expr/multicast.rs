@@ -34,8 +34,11 @@ impl Rule {
     /// Loads the next hop of the packet's route into [`REG`].
     pub fn load_next_hop(self, family: Family) -> Self {
         self.expr("rt", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, if family.is_ipv6() { NFT_RT_NEXTHOP6 } else { NFT_RT_NEXTHOP4 });
+            w.attr_be32(NFTA_RT_DREG, REG);
+            w.attr_be32(
+                NFTA_RT_KEY,
+                if family.is_ipv6() { NFT_RT_NEXTHOP6 } else { NFT_RT_NEXTHOP4 },
+            );
         })
     }
 
@@ -43,10 +46,10 @@ impl Rule {
     /// packet itself must be dropped.
     pub fn set_ttl_of_copies(self, family: Family, ttl: u8) -> Self {
         self.load_immediate(REG, &[ttl]).expr("payload", |w| {
-            w.attr_be32(2, NFT_PAYLOAD_NETWORK_HEADER);
-            w.attr_be32(3, if family.is_ipv6() { 7 } else { 8 });
-            w.attr_be32(4, 1);
-            w.attr_be32(5, REG);
+            w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
+            w.attr_be32(NFTA_PAYLOAD_OFFSET, if family.is_ipv6() { 7 } else { 8 });
+            w.attr_be32(NFTA_PAYLOAD_LEN, 1);
+            w.attr_be32(NFTA_PAYLOAD_SREG, REG);
         })
     }
 

@@ -7,7 +7,7 @@ use weft_proto::Family;
 use super::{REG, Rule};
 use weft_netlink::codec::octets;
 use weft_netlink::conntrack::uapi::IPS_DST_NAT;
-use weft_netlink::uapi::{NF_NAT_RANGE_PROTO_RANDOM_FULLY, NF_NAT_RANGE_PROTO_SPECIFIED};
+use weft_netlink::uapi::*;
 
 /// How masquerading chooses the source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,29 +27,29 @@ impl Rule {
     /// Applies DNAT to the address and port in the given registers.
     pub fn dnat(self, family: Family, address: u32, port: u32) -> Self {
         self.expr("nat", |w| {
-            w.attr_be32(1, 1);
-            w.attr_be32(2, family.af_number().into());
-            w.attr_be32(3, address);
-            w.attr_be32(5, port);
+            w.attr_be32(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+            w.attr_be32(NFTA_NAT_FAMILY, family.af_number().into());
+            w.attr_be32(NFTA_NAT_REG_ADDR_MIN, address);
+            w.attr_be32(NFTA_NAT_REG_PROTO_MIN, port);
         })
     }
 
     /// Applies SNAT to this address, with a random port. The rule must also match the family.
     pub fn snat(self, address: Ipv4Addr) -> Self {
         self.load_immediate(REG, &address.octets()).expr("nat", |w| {
-            w.attr_be32(1, 0);
-            w.attr_be32(2, Family::V4.af_number().into());
-            w.attr_be32(3, REG);
-            w.attr_be32(7, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
+            w.attr_be32(NFTA_NAT_TYPE, NFT_NAT_SNAT);
+            w.attr_be32(NFTA_NAT_FAMILY, Family::V4.af_number().into());
+            w.attr_be32(NFTA_NAT_REG_ADDR_MIN, REG);
+            w.attr_be32(NFTA_NAT_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
         })
     }
 
     /// Applies DNAT to this address, and keeps the port.
     pub fn dnat_to(self, address: IpAddr) -> Self {
         self.load_immediate(REG, &octets(address)).expr("nat", |w| {
-            w.attr_be32(1, 1);
-            w.attr_be32(2, Family::of(address).af_number().into());
-            w.attr_be32(3, REG);
+            w.attr_be32(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+            w.attr_be32(NFTA_NAT_FAMILY, Family::of(address).af_number().into());
+            w.attr_be32(NFTA_NAT_REG_ADDR_MIN, REG);
         })
     }
 
@@ -66,12 +66,15 @@ impl Rule {
             .load_immediate(REG + 4, &first.to_be_bytes())
             .load_immediate(REG + 8, &last.to_be_bytes())
             .expr("nat", |w| {
-                w.attr_be32(1, 0);
-                w.attr_be32(2, Family::of(address).af_number().into());
-                w.attr_be32(3, REG);
-                w.attr_be32(5, REG + 4);
-                w.attr_be32(6, REG + 8);
-                w.attr_be32(7, NF_NAT_RANGE_PROTO_RANDOM_FULLY | NF_NAT_RANGE_PROTO_SPECIFIED);
+                w.attr_be32(NFTA_NAT_TYPE, NFT_NAT_SNAT);
+                w.attr_be32(NFTA_NAT_FAMILY, Family::of(address).af_number().into());
+                w.attr_be32(NFTA_NAT_REG_ADDR_MIN, REG);
+                w.attr_be32(NFTA_NAT_REG_PROTO_MIN, REG + 4);
+                w.attr_be32(NFTA_NAT_REG_PROTO_MAX, REG + 8);
+                w.attr_be32(
+                    NFTA_NAT_FLAGS,
+                    NF_NAT_RANGE_PROTO_RANDOM_FULLY | NF_NAT_RANGE_PROTO_SPECIFIED,
+                );
             })
     }
 
@@ -79,7 +82,7 @@ impl Rule {
     pub fn masquerade(self, ports: PortSelection) -> Self {
         self.expr("masq", |w| {
             if ports == PortSelection::Random {
-                w.attr_be32(1, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
+                w.attr_be32(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
             }
         })
     }
@@ -91,9 +94,9 @@ impl Rule {
         self.load_immediate(REG, &first.to_be_bytes())
             .load_immediate(REG + 1, &last.to_be_bytes())
             .expr("masq", |w| {
-                w.attr_be32(1, random | NF_NAT_RANGE_PROTO_SPECIFIED);
-                w.attr_be32(2, REG);
-                w.attr_be32(3, REG + 1);
+                w.attr_be32(NFTA_MASQ_FLAGS, random | NF_NAT_RANGE_PROTO_SPECIFIED);
+                w.attr_be32(NFTA_MASQ_REG_PROTO_MIN, REG);
+                w.attr_be32(NFTA_MASQ_REG_PROTO_MAX, REG + 1);
             })
     }
 }

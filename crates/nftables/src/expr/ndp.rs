@@ -84,7 +84,7 @@ impl Rule {
             .store_payload(NFT_PAYLOAD_LL_HEADER, 0, 6)
             .set_payload(NFT_PAYLOAD_LL_HEADER, 6, &mac)
             .meta(NFT_META_IIF, REG)
-            .expr("fwd", |w| w.attr_be32(1, REG))
+            .expr("fwd", |w| w.attr_be32(NFTA_FWD_SREG_DEV, REG))
     }
 
     fn solicitation_with_mac(self) -> Self {
@@ -109,15 +109,17 @@ impl Rule {
     /// ICMPv6.
     pub(super) fn store_payload(self, base: u32, offset: u32, len: u32) -> Self {
         self.expr("payload", |w| {
-            w.attr_be32(2, base);
-            w.attr_be32(3, offset);
-            w.attr_be32(4, len);
-            w.attr_be32(5, REG);
+            w.attr_be32(NFTA_PAYLOAD_BASE, base);
+            w.attr_be32(NFTA_PAYLOAD_OFFSET, offset);
+            w.attr_be32(NFTA_PAYLOAD_LEN, len);
+            w.attr_be32(NFTA_PAYLOAD_SREG, REG);
             match base {
-                NFT_PAYLOAD_NETWORK_HEADER => w.attr_be32(8, NFT_PAYLOAD_L4CSUM_PSEUDOHDR),
+                NFT_PAYLOAD_NETWORK_HEADER => {
+                    w.attr_be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR)
+                }
                 NFT_PAYLOAD_TRANSPORT_HEADER => {
-                    w.attr_be32(6, NFT_PAYLOAD_CSUM_INET);
-                    w.attr_be32(7, 2);
+                    w.attr_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+                    w.attr_be32(NFTA_PAYLOAD_CSUM_OFFSET, 2);
                 }
                 _ => {}
             }

@@ -1,7 +1,7 @@
 //! The expressions that send a packet to a netfilter queue.
 
 use super::Rule;
-use weft_netlink::uapi::NFT_QUEUE_FLAG_BYPASS;
+use weft_netlink::uapi::*;
 
 /// A way to queue packets. A kernel may have either one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,14 +26,17 @@ impl Rule {
     fn queue_with_flags(self, expression: QueueExpression, number: u16, flags: u16) -> Self {
         match expression {
             QueueExpression::Native => self.expr("queue", |w| {
-                w.attr(1, &number.to_be_bytes());
-                w.attr(3, &flags.to_be_bytes());
+                w.attr(NFTA_QUEUE_NUM, &number.to_be_bytes());
+                w.attr(NFTA_QUEUE_FLAGS, &flags.to_be_bytes());
             }),
             QueueExpression::Xtables => self.expr("target", |w| {
-                w.attr_str(1, "NFQUEUE");
-                w.attr_be32(2, 3);
+                w.attr_str(NFTA_TARGET_NAME, "NFQUEUE");
+                w.attr_be32(NFTA_TARGET_REV, 3);
                 // A `struct xt_NFQ_info_v3`: the first queue, the number of queues, flags, padding.
-                w.attr(3, [number, 1, flags, 0].map(u16::to_ne_bytes).as_flattened());
+                w.attr(
+                    NFTA_TARGET_INFO,
+                    [number, 1, flags, 0].map(u16::to_ne_bytes).as_flattened(),
+                );
             }),
         }
     }

@@ -35,15 +35,15 @@ impl Rule {
             if protocol == IPPROTO_TCP { TCP_CHECKSUM_OFFSET } else { UDP_CHECKSUM_OFFSET };
         self.load_immediate(REG, &address)
             .expr("payload", |w| {
-                w.attr_be32(2, NFT_PAYLOAD_NETWORK_HEADER);
-                w.attr_be32(3, address_offset);
-                w.attr_be32(4, address.len() as u32);
-                w.attr_be32(5, REG);
+                w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
+                w.attr_be32(NFTA_PAYLOAD_OFFSET, address_offset);
+                w.attr_be32(NFTA_PAYLOAD_LEN, address.len() as u32);
+                w.attr_be32(NFTA_PAYLOAD_SREG, REG);
                 if endpoint.is_ipv4() {
-                    w.attr_be32(6, NFT_PAYLOAD_CSUM_INET);
-                    w.attr_be32(7, IPV4_CHECKSUM_OFFSET);
+                    w.attr_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+                    w.attr_be32(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET);
                 }
-                w.attr_be32(8, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
+                w.attr_be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
             })
             .load_immediate(REG, &endpoint.port().to_be_bytes())
             .write_transport_word(port_offset, checksum_offset)
@@ -56,12 +56,12 @@ impl Rule {
 
     fn write_transport_word(self, offset: u32, checksum_offset: u32) -> Self {
         self.expr("payload", |w| {
-            w.attr_be32(2, NFT_PAYLOAD_TRANSPORT_HEADER);
-            w.attr_be32(3, offset);
-            w.attr_be32(4, 2);
-            w.attr_be32(5, REG);
-            w.attr_be32(6, NFT_PAYLOAD_CSUM_INET);
-            w.attr_be32(7, checksum_offset);
+            w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_TRANSPORT_HEADER);
+            w.attr_be32(NFTA_PAYLOAD_OFFSET, offset);
+            w.attr_be32(NFTA_PAYLOAD_LEN, 2);
+            w.attr_be32(NFTA_PAYLOAD_SREG, REG);
+            w.attr_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+            w.attr_be32(NFTA_PAYLOAD_CSUM_OFFSET, checksum_offset);
         })
     }
 }

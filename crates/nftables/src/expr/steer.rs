@@ -29,11 +29,12 @@ impl Rule {
     /// Replaces `reg` with a number in `range`: the hash of the `len` bytes that start at `reg`.
     pub fn hash(self, reg: u32, len: u32, range: &Range<u32>, seed: u32) -> Self {
         self.expr("hash", |w| {
-            for (kind, value) in
-                (1..).zip([reg, reg, len, range.end - range.start, seed, range.start])
-            {
-                w.attr_be32(kind, value);
-            }
+            w.attr_be32(NFTA_HASH_SREG, reg);
+            w.attr_be32(NFTA_HASH_DREG, reg);
+            w.attr_be32(NFTA_HASH_LEN, len);
+            w.attr_be32(NFTA_HASH_MODULUS, range.end - range.start);
+            w.attr_be32(NFTA_HASH_SEED, seed);
+            w.attr_be32(NFTA_HASH_OFFSET, range.start);
         })
     }
 
@@ -41,24 +42,24 @@ impl Rule {
     /// register of a value, which it ignores.
     pub fn delete_from_set(self, set: &str, key: u32, value: Option<u32>) -> Self {
         self.expr("dynset", |w| {
-            w.attr_str(1, set);
-            w.attr_be32(3, NFT_DYNSET_OP_DELETE);
-            w.attr_be32(4, key);
-            value.into_iter().for_each(|reg| w.attr_be32(5, reg));
+            w.attr_str(NFTA_DYNSET_SET_NAME, set);
+            w.attr_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_DELETE);
+            w.attr_be32(NFTA_DYNSET_SREG_KEY, key);
+            value.into_iter().for_each(|reg| w.attr_be32(NFTA_DYNSET_SREG_DATA, reg));
         })
     }
 
     /// Sends an untracked copy of the packet along the route to the address in `reg`. The kernel
     /// decrements the TTL without checking it, and sets IPv4's DF flag.
     pub fn duplicate_via(self, reg: u32) -> Self {
-        self.expr("dup", |w| w.attr_be32(1, reg))
+        self.expr("dup", |w| w.attr_be32(NFTA_DUP_SREG_ADDR, reg))
     }
 
     /// Like [`Self::duplicate_via`], through the interface whose index is in the register `device`.
     pub fn duplicate_through(self, reg: u32, device: u32) -> Self {
         self.expr("dup", |w| {
-            w.attr_be32(1, reg);
-            w.attr_be32(2, device);
+            w.attr_be32(NFTA_DUP_SREG_ADDR, reg);
+            w.attr_be32(NFTA_DUP_SREG_DEV, device);
         })
     }
 
@@ -80,13 +81,13 @@ impl Rule {
     pub fn store_destination(self, family: Family) -> Self {
         let (offset, len) = if family.is_ipv6() { (24, 16) } else { (16, 4) };
         self.expr("payload", |w| {
-            w.attr_be32(2, NFT_PAYLOAD_NETWORK_HEADER);
-            w.attr_be32(3, offset);
-            w.attr_be32(4, len);
-            w.attr_be32(5, REG);
+            w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
+            w.attr_be32(NFTA_PAYLOAD_OFFSET, offset);
+            w.attr_be32(NFTA_PAYLOAD_LEN, len);
+            w.attr_be32(NFTA_PAYLOAD_SREG, REG);
             if family == Family::V4 {
-                w.attr_be32(6, NFT_PAYLOAD_CSUM_INET);
-                w.attr_be32(7, 10);
+                w.attr_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+                w.attr_be32(NFTA_PAYLOAD_CSUM_OFFSET, 10);
             }
         })
     }
@@ -109,17 +110,17 @@ impl Rule {
     /// Loads the index of the interface of the route to the destination into `reg`.
     pub fn load_route_oif_index(self, reg: u32) -> Self {
         self.expr("fib", |w| {
-            w.attr_be32(1, reg);
-            w.attr_be32(2, NFT_FIB_RESULT_OIF);
-            w.attr_be32(3, NFTA_FIB_F_DADDR);
+            w.attr_be32(NFTA_FIB_DREG, reg);
+            w.attr_be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIF);
+            w.attr_be32(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
         })
     }
 
     /// Drops the packet and replies with ICMP "port unreachable".
     pub fn reject_port_unreachable_in(self, family: Family) -> Self {
         self.expr("reject", |w| {
-            w.attr_be32(1, NFT_REJECT_ICMP_UNREACH);
-            w.attr_u8(2, if family.is_ipv6() { 4 } else { 3 });
+            w.attr_be32(NFTA_REJECT_TYPE, NFT_REJECT_ICMP_UNREACH);
+            w.attr_u8(NFTA_REJECT_ICMP_CODE, if family.is_ipv6() { 4 } else { 3 });
         })
     }
 }

@@ -43,9 +43,9 @@ impl Rule {
 
     fn load_route_oif(self) -> Self {
         self.expr("fib", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, NFT_FIB_RESULT_OIFNAME);
-            w.attr_be32(3, NFTA_FIB_F_DADDR);
+            w.attr_be32(NFTA_FIB_DREG, REG);
+            w.attr_be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIFNAME);
+            w.attr_be32(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
         })
     }
 
@@ -62,9 +62,9 @@ impl Rule {
 
     fn dynset(self, operation: u32, set: &str, reg: u32) -> Self {
         self.expr("dynset", |w| {
-            w.attr_str(1, set);
-            w.attr_be32(3, operation);
-            w.attr_be32(4, reg);
+            w.attr_str(NFTA_DYNSET_SET_NAME, set);
+            w.attr_be32(NFTA_DYNSET_OP, operation);
+            w.attr_be32(NFTA_DYNSET_SREG_KEY, reg);
         })
     }
 }

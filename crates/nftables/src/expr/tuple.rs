@@ -41,9 +41,9 @@ impl Rule {
     /// Restarts the timeout of the set element whose key begins at `reg`.
     pub fn refresh_in_set(self, set: &str, reg: u32) -> Self {
         self.expr("dynset", |w| {
-            w.attr_str(1, set);
-            w.attr_be32(3, NFT_DYNSET_OP_UPDATE);
-            w.attr_be32(4, reg);
+            w.attr_str(NFTA_DYNSET_SET_NAME, set);
+            w.attr_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
+            w.attr_be32(NFTA_DYNSET_SREG_KEY, reg);
         })
     }
 
@@ -76,10 +76,10 @@ impl Rule {
 
     fn write_byte_without_checksum(self, offset: u32) -> Self {
         self.expr("payload", |w| {
-            w.attr_be32(2, NFT_PAYLOAD_TRANSPORT_HEADER);
-            w.attr_be32(3, offset);
-            w.attr_be32(4, 1);
-            w.attr_be32(5, REG);
+            w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_TRANSPORT_HEADER);
+            w.attr_be32(NFTA_PAYLOAD_OFFSET, offset);
+            w.attr_be32(NFTA_PAYLOAD_LEN, 1);
+            w.attr_be32(NFTA_PAYLOAD_SREG, REG);
         })
     }
 }
