@@ -70,8 +70,8 @@ pub fn survey_host(
     let host = docker::Host { uplinks, ..docker::Host::default() };
     let chains = forward_chains::observe(&mut nft, ranges).map_err(rules_error)?.on_host(&host);
     // The agent adds its own accept rules to iptables' chain.
-    let blockers = forward_chains::blockers(&chains.forward, ranges)
-        .filter(|chain| !(config.forward_accept && chain.is_iptables_forward()));
+    let blockers = forward_chains::blockers(&chains.forward)
+        .filter(|chain| !(config.forward_accept && chain.needs_accepts()));
     let mut firewall_conditions = forward_chains::conditions(blockers);
     firewall_conditions.extend(iptables_legacy::conditions(ranges, &host));
     // k3s's own policy controller keeps running until the migration has finished.

@@ -59,7 +59,7 @@ fn remove_rules(host_ports: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
         why: e,
     };
     let found = forward_chains::observe(&mut nft, &[]).map_err(accepts_error)?;
-    let edits = forward_chains::plan_edits(&found.forward, &[], Accepted::Nothing);
+    let edits = forward_chains::plan_edits(&found.forward, Accepted::Nothing);
     if edits.is_empty() {
         Ok(())
     } else {

@@ -3,7 +3,7 @@
 //! A feature describes its rules with [`expr`], its chains with [`chain`] and its sets with [`set`].
 //! [`layout`] defines each chain's hook and priority. [`managed`] writes the table and notices damage,
 //! [`repairs`] counts the repairs, and [`disabled`] deletes the tables of features that are off.
-//! [`render`] formats rules for people and for tests.
+//! [`read`] decodes the rules of any program, and [`render`] formats rules for people and for tests.
 
 pub mod batch;
 pub mod chain;
@@ -12,6 +12,7 @@ pub mod expr;
 pub mod fib;
 pub mod layout;
 pub mod managed;
+pub mod read;
 pub mod render;
 pub mod repairs;
 pub mod set;

@@ -1,45 +1,55 @@
-//! Formats rules as lists of expressions, similar to `nft --debug=netlink`. Numeric constants are
-//! from `linux/netfilter/nf_tables.h`.
+//! Formats chains and rules. Other programs' rules look similar to the output of `nft list`. Many of
+//! weft's own have no such syntax, so they are lists of expressions, as in `nft --debug=netlink`.
 
 use weft_host::text::hex;
-use weft_netlink::codec::{attr, attrs, be32, be64, ip, text};
+use weft_netlink::codec::{attr, be64, ip, text};
 use weft_netlink::uapi::*;
 
-use crate::batch::parse_comment;
 use crate::chain::ChainSpec;
 use crate::layout::tables::NFT_TABLE;
+use crate::read::expression::{Expression, operator_symbol, parse_expressions, parse_verdict_code};
+use crate::read::{BaseChain, ParsedChain, RawRule, table_name};
+
+const FAMILIES: [(u8, &str); 6] = [
+    (NFPROTO_INET, "inet"),
+    (NFPROTO_IPV4, "ip"),
+    (NFPROTO_ARP, "arp"),
+    (NFPROTO_NETDEV, "netdev"),
+    (NFPROTO_BRIDGE, "bridge"),
+    (NFPROTO_IPV6, "ip6"),
+];
 
 /// Returns the name that `nft` uses for an address family.
 pub fn family_name(number: u8) -> &'static str {
-    match number {
-        1 => "inet",
-        2 => "ip",
-        3 => "arp",
-        5 => "netdev",
-        7 => "bridge",
-        10 => "ip6",
-        _ => "?",
-    }
+    FAMILIES.into_iter().find(|(known, _)| *known == number).map_or("?", |(_, name)| name)
 }
 
 /// Parses verdict attributes into the verdict's name and its target chain.
 pub fn parse_verdict(verdict: &[u8]) -> Option<(&'static str, String)> {
-    // The upper bytes of a netfilter verdict may hold an errno or a queue number.
-    let word = match be32(attr(verdict, 1)?)?.cast_signed() {
-        -1 | -2 => "continue",
-        -3 => "jump",
-        -4 => "goto",
-        -5 => "return",
-        code => *["drop", "accept", "stolen", "queue"].get(usize::try_from(code & 0xff).ok()?)?,
-    };
-    Some((word, attr(verdict, 2).map(text).unwrap_or_default()))
+    let (code, chain) = parse_verdict_code(verdict)?;
+    Some((verdict_name(code)?, chain))
+}
+
+fn verdict_name(code: i32) -> Option<&'static str> {
+    Some(match code {
+        NFT_CONTINUE | NFT_BREAK => "continue",
+        NFT_JUMP => "jump",
+        NFT_GOTO => "goto",
+        NFT_RETURN => "return",
+        // The upper bytes of a netfilter verdict may hold an errno or a queue number.
+        _ => *["drop", "accept", "stolen", "queue"].get(usize::try_from(code & 0xff).ok()?)?,
+    })
+}
+
+fn format_verdict(code: i32, chain: &str) -> String {
+    format!("{} {chain}", verdict_name(code).unwrap_or("?")).trim_end().to_owned()
 }
 
 /// Formats an `NFTA_DATA_*` attribute: a value or a verdict.
 pub fn format_data(data: &[u8]) -> String {
-    match attr(data, 2).and_then(parse_verdict) {
-        Some((word, chain)) => format!("{word} {chain}").trim_end().to_owned(),
-        None => format_value(attr(data, 1).unwrap_or_default()),
+    match attr(data, NFTA_DATA_VERDICT).and_then(parse_verdict_code) {
+        Some((code, chain)) => format_verdict(code, &chain),
+        None => format_value(attr(data, NFTA_DATA_VALUE).unwrap_or_default()),
     }
 }
 
@@ -57,63 +67,37 @@ fn format_value(bytes: &[u8]) -> String {
         .map_or_else(|| format!("0x{}", hex(bytes)), |ip| ip.to_string())
 }
 
-fn format_expression(name: &str, body: &[u8]) -> Option<String> {
-    const META: [&str; 24] = [
-        "len",
-        "protocol",
-        "priority",
-        "mark",
-        "iif",
-        "oif",
-        "iifname",
-        "oifname",
-        "iiftype",
-        "oiftype",
-        "skuid",
-        "skgid",
-        "nftrace",
-        "rtclassid",
-        "secmark",
-        "nfproto",
-        "l4proto",
-        "ibrname",
-        "obrname",
-        "pkttype",
-        "cpu",
-        "iifgroup",
-        "oifgroup",
-        "cgroup",
-    ];
-    let number = |kind| attr(body, kind).and_then(be32);
-    let of = |words: &[&'static str], kind| words.get(number(kind)? as usize).copied();
-    Some(match name {
-        "meta" => format!("meta {}{}", of(&META, 2)?, number(3).map_or("", |_| " set")),
-        "ct" => format!("ct {}", of(&["state", "direction", "status", "mark"], 2)?),
-        "payload" => format!("@{},{},{}", of(&["ll", "nh", "th"], 2)?, number(3)?, number(4)?),
-        "cmp" => {
-            format!(
-                "{} {}",
-                of(&["==", "!=", "<", "<=", ">", ">="], 2)?,
-                format_data(attr(body, 3)?)
-            )
+fn format_expression(expression: Expression<'_>) -> String {
+    let not = |negated| if negated { "not " } else { "" };
+    match expression {
+        Expression::Load { field, .. } => field.to_string(),
+        Expression::Store { field, .. } => format!("{field} set"),
+        Expression::Immediate { value, .. } => format_value(value),
+        Expression::Bitwise { mask, .. } => format!("& {}", format_value(mask)),
+        Expression::Cmp { op, value, .. } => {
+            format!("{} {}", operator_symbol(op), format_value(value))
         }
-        "bitwise" => format!("& {}", format_data(attr(body, 4)?)),
-        "immediate" => format_data(attr(body, 2)?),
-        "lookup" if number(5) == Some(1) => format!("not in @{}", text(attr(body, 1)?)),
-        "lookup" => format!("in @{}", text(attr(body, 1)?)),
-        "dynset" => format!("update @{}", text(attr(body, 1)?)),
-        "counter" => format!("counter {} packets", be64(attr(body, 2)?)?),
-        "nat" => of(&["snat", "dnat"], 1)?.to_owned(),
-        "match" | "target" => format!("{name} {}", text(attr(body, 1)?)),
-        _ => return None,
-    })
+        Expression::Range { negated, from, to, .. } => {
+            format!("{}in {}-{}", not(negated), format_value(from), format_value(to))
+        }
+        Expression::Lookup { set, negated, .. } => format!("{}in @{set}", not(negated)),
+        Expression::Dynset { set } => format!("update @{set}"),
+        Expression::Counter { packets } => format!("counter {packets} packets"),
+        Expression::NamedCounter { name } => format!("counter {name}"),
+        Expression::Verdict { code, chain } => format_verdict(code, &chain),
+        Expression::Snat => "snat".to_owned(),
+        Expression::Dnat => "dnat".to_owned(),
+        Expression::XtMatch { name, .. } => format!("match {name}"),
+        Expression::XtTarget { name } => format!("target {name}"),
+        Expression::Other { name } => name,
+    }
 }
 
 /// Returns the table that a message refers to (for example `inet weft`) and the message's
 /// attributes.
 pub fn split_table(payload: &[u8]) -> Option<(String, &[u8])> {
     let body = payload.get(4..)?;
-    Some((format!("{} {}", family_name(payload[0]), text(attr(body, 1)?)), body))
+    Some((format!("{} {}", family_name(payload[0]), table_name(payload)?), body))
 }
 
 /// Returns true if a line that starts with a family and a table is about one of weft's tables.
@@ -123,45 +107,37 @@ pub fn is_weft_table(table: &str) -> bool {
 
 /// Formats the hook and the policy in a message about a base chain.
 pub fn format_base_chain(payload: &[u8]) -> Option<String> {
-    let (table, body) = split_table(payload)?;
-    let hook = attr(body, 4)?;
+    let ParsedChain { family, table, name, base } = ParsedChain::from_message(payload)?;
+    let BaseChain { hook, priority, policy_drop, .. } = base?;
     let hooks = ["prerouting", "input", "forward", "output", "postrouting", "ingress"];
-    let hooks =
-        if family_name(payload[0]) == "netdev" { &["ingress", "egress"][..] } else { &hooks };
-    let name = hooks.get(be32(attr(hook, 1)?)? as usize)?;
-    let priority = be32(attr(hook, 2)?)?.cast_signed();
-    let policy = if be32(attr(body, 5)?)? == 0 { "drop" } else { "accept" };
-    Some(format!(
-        "{table} {}: hook {name} priority {priority} policy {policy}",
-        text(attr(body, 3)?)
-    ))
+    let hooks = if family == NFPROTO_NETDEV { &["ingress", "egress"][..] } else { &hooks };
+    let (family, hook) = (family_name(family), hooks.get(hook as usize)?);
+    let policy = if policy_drop { "drop" } else { "accept" };
+    Some(format!("{family} {table} {name}: hook {hook} priority {priority} policy {policy}"))
 }
 
-/// Formats the attributes of a message about a rule.
+/// Formats the attributes of a message about a rule. `table` starts with the name of its family.
 pub fn format_rule(table: &str, body: &[u8]) -> Option<String> {
-    let (chain, handle) =
-        (text(attr(body, NFTA_RULE_CHAIN)?), be64(attr(body, NFTA_RULE_HANDLE)?)?);
-    let expressions = format_expressions(attr(body, NFTA_RULE_EXPRESSIONS)?)?;
-    let comment = attr(body, NFTA_RULE_USERDATA).and_then(parse_comment);
-    let comment = comment.filter(|_| !is_weft_table(table)).map(|text| format!(" comment {text}"));
-    Some(format!("{table} {chain} #{handle}:{expressions}{}", comment.unwrap_or_default()))
+    let family = FAMILIES.into_iter().find(|(_, name)| table.split(' ').next() == Some(name));
+    let rule = RawRule { family: family.map_or(AF_UNSPEC, |(number, _)| number), attributes: body };
+    let handle = be64(attr(body, NFTA_RULE_HANDLE)?)?;
+    let shown = if is_weft_table(table) {
+        format_expressions(rule.expressions())
+    } else {
+        rule.parse().to_string()
+    };
+    Some(format!("{table} {} #{handle}: {shown}", rule.chain()))
 }
 
 /// Formats a chain that has not been written, with one line for each rule.
 pub fn format_chain(chain: &ChainSpec) -> String {
-    let line = |rule: &Vec<u8>| {
-        format!("{}:{}\n", chain.name(), format_expressions(rule).unwrap_or_default())
-    };
+    let line = |rule: &Vec<u8>| format!("{}: {}\n", chain.name(), format_expressions(rule));
     chain.rules.iter().map(line).collect()
 }
 
-fn format_expressions(expressions: &[u8]) -> Option<String> {
-    let format = |(_, expression): (u16, &[u8])| {
-        let name = text(attr(expression, NFTA_EXPR_NAME)?);
-        let shown = format_expression(&name, attr(expression, NFTA_EXPR_DATA).unwrap_or_default());
-        Some(format!(" [{}]", shown.unwrap_or(name)))
-    };
-    attrs(expressions).map(format).collect()
+fn format_expressions(expressions: &[u8]) -> String {
+    let shown = parse_expressions(expressions).map(|it| format!("[{}]", format_expression(it)));
+    shown.collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -172,16 +148,22 @@ mod tests {
     use crate::expr::Rule;
 
     #[test]
-    fn a_rule_is_shown_by_its_expressions() {
+    fn only_a_rule_of_weft_is_shown_by_its_expressions() {
         let built = Rule::default().iif("weft-vx").source("10.32.0.0/12".parse().unwrap());
         let mut w = Writer::default();
-        w.attr_str(2, "forward");
-        w.attr(3, &7_u64.to_be_bytes());
-        w.nest(4, |w| w.raw(&built.notrack().verdict(NFT_JUMP, Some("clamp")).build()));
+        w.attr_str(NFTA_RULE_CHAIN, "forward");
+        w.attr(NFTA_RULE_HANDLE, &7_u64.to_be_bytes());
+        w.nest(NFTA_RULE_EXPRESSIONS, |w| {
+            w.raw(&built.notrack().verdict(NFT_JUMP, Some("clamp")).build())
+        });
         assert_eq!(
             format_rule("inet weft", w.bytes()).unwrap(),
             "inet weft forward #7: [meta iifname] [== \"weft-vx\"] [@nh,12,4] [& 255.240.0.0] \
              [== 10.32.0.0] [notrack] [jump clamp]"
+        );
+        assert_eq!(
+            format_rule("ip filter", w.bytes()).unwrap(),
+            "ip filter forward #7: iifname \"weft-vx\" ip saddr 10.32.0.0/12 notrack jump clamp"
         );
     }
 }

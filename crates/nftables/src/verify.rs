@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use weft_netlink::codec::{Writer, attr, be32, nfgen_header, text};
+use weft_netlink::codec::{Writer, attr, be32, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 
-use crate::batch::{attrs_for_table, ignore_enoent, parse_chain, parse_fingerprint};
+use crate::batch::{attrs_for_table, parse_chain, parse_fingerprint};
+use crate::read::{Scope, for_each_raw_rule};
 use crate::table_id::TableId;
 use crate::types::Chain;
 
@@ -77,14 +78,11 @@ impl Structure {
                 found.chains.insert(name, Chain { hook, rules: Vec::new() });
             }
         })?;
-        ignore_enoent(socket.dump_nft(NFT_MSG_GETRULE, query, |_, payload| {
-            let Some(body) = attrs_for_table(payload, table.name) else { return };
-            let fingerprint = attr(body, NFTA_RULE_USERDATA).and_then(parse_fingerprint);
-            let name = attr(body, NFTA_RULE_CHAIN).map(text).unwrap_or_default();
-            if let Some(chain) = found.chains.get_mut(&name) {
-                chain.rules.push(fingerprint.unwrap_or_default());
+        for_each_raw_rule(socket, Scope::table(table.family, table.name), |rule| {
+            if let Some(chain) = found.chains.get_mut(&rule.chain()) {
+                chain.rules.push(parse_fingerprint(rule.userdata()).unwrap_or_default());
             }
-        }))?;
+        })?;
         Ok(found)
     }
 

@@ -115,6 +115,7 @@ reasons! {
         FixedAddressLost,
         FixedRangeUnavailable [SeenByAll],
         FlowHistoryFailed,
+        ForwardRestricted,
         ForeignLease,
         ForeignNexthop,
         ForeignPod,

@@ -165,8 +165,10 @@ impl Driver {
         match self.sync_forward_accepts(&host) {
             Ok(found) => {
                 let ranges = &self.target.desired.ranges;
-                let mut all =
-                    forward_chains::conditions(forward_chains::blockers(&found.forward, ranges));
+                let mut all = forward_chains::conditions(forward_chains::blockers(&found.forward));
+                if self.config.forward_accept {
+                    all.extend(forward_chains::restriction_notes(&found.forward));
+                }
                 if !ranges.is_empty() {
                     all.extend(forward_chains::docker_conditions(&found.forward));
                 }
@@ -223,8 +225,7 @@ impl Driver {
             (true, false) => Accepted::Pods,
             (true, true) => Accepted::PodsAndServices,
         };
-        let edits =
-            forward_chains::plan_edits(&found.forward, &self.target.desired.ranges, accepted);
+        let edits = forward_chains::plan_edits(&found.forward, accepted);
         if edits.is_empty() {
             return Ok(found);
         }

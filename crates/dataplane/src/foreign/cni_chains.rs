@@ -1,19 +1,14 @@
 //! Detects iptables chains of another CNI plugin that affect weft's pods: leftovers of the previous
 //! plugin, or the chains of a second network policy controller. They are reported, but not changed.
 
-use std::net::IpAddr;
-
 use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
 
 use crate::desired::condition;
-use crate::foreign::forward_chains::{cmp_value, expressions};
 use crate::foreign::iptables_legacy;
-use weft_netlink::codec::{Writer, attr, be32, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{NFT_MSG_GETRULE, NFT_PAYLOAD_NETWORK_HEADER};
-use weft_nftables::batch::ignore_enoent;
+use weft_nftables::read::{ParsedRule, Scope, for_each_rule};
 
 /// The iptables tables and chains in which other CNI plugins may affect weft's pods: the
 /// masquerading chains of flannel and Weave Net, and kube-router's policy chain.
@@ -49,7 +44,11 @@ pub(crate) fn conditions(
             continue;
         }
         for &(table, chain) in chains {
-            if nft_chain_mentions(nft, family, (table, chain), &family_ranges)? {
+            let mut is_mentioned = false;
+            for_each_rule(nft, Scope::chain(family.af_number(), table, chain), |rule| {
+                is_mentioned |= mentions_any(&rule, &family_ranges);
+            })?;
+            if is_mentioned {
                 let tool = match family {
                     Family::V4 => "iptables",
                     Family::V6 => "ip6tables",
@@ -58,8 +57,8 @@ pub(crate) fn conditions(
             }
             let legacy_table = || iptables_legacy::read_table(family, table);
             if include_legacy
-                && legacy_table().is_some_and(|(_, all)| {
-                    iptables_legacy::chain_mentions(&all, family, chain, &family_ranges)
+                && legacy_table().is_some_and(|table| {
+                    table.chain_rules(chain).any(|rule| mentions_any(&rule, &family_ranges))
                 })
             {
                 out.push(chain_condition(iptables_legacy::binary_name(family), chain));
@@ -69,62 +68,11 @@ pub(crate) fn conditions(
     Ok(out)
 }
 
-/// Returns whether a rule of the iptables-nft chain mentions addresses in `ranges`.
-fn nft_chain_mentions(
-    nft: &mut NetlinkSocket,
-    family: Family,
-    (table, chain): (&str, &str),
-    ranges: &[IpNet],
-) -> Result<bool, NetlinkError> {
-    let request = |w: &mut Writer| {
-        nfgen_header(w, family.af_number(), 0);
-        w.attr_str(1, table);
-        w.attr_str(2, chain);
-    };
-    let mut mentioned = false;
-    ignore_enoent(nft.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
-        let rule = payload.get(4..).and_then(|body| attr(body, 4)).unwrap_or_default();
-        mentioned |= rule_mentions(rule, family, ranges);
-    }))?;
-    Ok(mentioned)
-}
-
-/// Returns whether a rule compares a packet's address with a network that overlaps `ranges`.
-fn rule_mentions(rule: &[u8], family: Family, ranges: &[IpNet]) -> bool {
-    // Track what was loaded, because `cmp` is also used for protocols, ports and marks.
-    let mut is_address = false;
-    expressions(rule).any(|(name, data)| match name.as_str() {
-        "cmp" if is_address => net_from_prefix(cmp_value(data), family)
-            .is_some_and(|net| iptables_legacy::overlaps_any(&net, ranges)),
-        "cmp" | "bitwise" => false,
-        _ => {
-            is_address = name == "payload" && loads_address(data, family);
-            false
-        }
-    })
-}
-
-/// Returns whether a `payload` expression loads an address from the IP header.
-fn loads_address(data: &[u8], family: Family) -> bool {
-    let [base, offset] = [2, 3].map(|kind| attr(data, kind).and_then(be32));
-    let source = match family {
-        Family::V4 => 12,
-        Family::V6 => 8,
-    };
-    base == Some(NFT_PAYLOAD_NETWORK_HEADER) && offset >= Some(source)
-}
-
-/// Returns the network whose prefix consists of these bytes.
-fn net_from_prefix(bytes: &[u8], family: Family) -> Option<IpNet> {
-    let mut all = [0; 16];
-    all.get_mut(..bytes.len())?.copy_from_slice(bytes);
-    let [a, b, c, d, ..] = all;
-    let address = match family {
-        Family::V4 => IpAddr::from([a, b, c, d]),
-        Family::V6 => IpAddr::from(all),
-    };
-    let length = u8::try_from(8 * bytes.len()).ok().filter(|length| *length > 0)?;
-    IpNet::new(address, length).ok()
+/// Returns whether a rule compares a packet's address with a network that overlaps `ranges`. Unknown
+/// conditions mention nothing.
+fn mentions_any(rule: &ParsedRule, ranges: &[IpNet]) -> bool {
+    rule.networks()
+        .any(|net| ranges.iter().any(|range| range.contains(&net) || net.contains(range)))
 }
 
 fn chain_condition(tool: &str, chain: &str) -> Condition {
@@ -144,20 +92,4 @@ fn chain_condition(tool: &str, chain: &str) -> Condition {
         )
     };
     condition(Reason::OtherNetwork, format!("{what} ({tool}, chain {chain})"), &hint)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use weft_nftables::expr::Rule;
-
-    #[test]
-    fn protocols_and_ports_are_not_mistaken_for_addresses() {
-        let range: IpNet = "10.32.0.0/12".parse().unwrap();
-        let names = |rule: Rule| rule_mentions(&rule.build(), Family::V4, &[range]);
-        assert!(names(Rule::default().l4proto(6).source(range)));
-        // As bytes, both values are a prefix of 10.32.0.0.
-        assert!(!names(Rule::default().l4proto(10)));
-        assert!(!names(Rule::default().dport(0x0a20, 0x0a20)));
-    }
 }

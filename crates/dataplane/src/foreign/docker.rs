@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_nftables::read::{Criterion, End, ParsedRule, Verdict};
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::BRIDGE;
 
@@ -23,7 +24,7 @@ const HINT_CHAIN: &str = "POD-ACCEPT";
 
 /// What a rule does with a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Target {
+enum Target {
     Jump(String),
     /// The rule drops the packet, and matches nothing but the output interface.
     DropAll,
@@ -33,9 +34,26 @@ pub(super) enum Target {
 /// A foreign rule of the filter table that matches one output interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OutputRule {
-    pub chain: String,
-    pub device: String,
-    pub target: Target,
+    chain: String,
+    device: String,
+    target: Target,
+}
+
+impl OutputRule {
+    /// Returns `None` unless the rule matches one output interface by its exact name. With any other
+    /// condition, known or unknown, the rule is not a [`Target::DropAll`].
+    pub(super) fn of(rule: &ParsedRule) -> Option<Self> {
+        let device = rule.required().find_map(|criterion| match criterion {
+            Criterion::Interface(End::Destination, it) if !it.is_prefix => Some(it.name.clone()),
+            _ => None,
+        })?;
+        let target = match &rule.verdict {
+            Some(Verdict::Jump(chain) | Verdict::Goto(chain)) => Target::Jump(chain.clone()),
+            Some(Verdict::Drop) if rule.matches.len() == 1 => Target::DropAll,
+            _ => Target::Other,
+        };
+        Some(Self { chain: rule.chain.clone(), device, target })
+    }
 }
 
 /// The facts about the node that decide what Docker needs.

@@ -8,6 +8,7 @@ pub(crate) mod docker;
 pub mod forward_chains;
 pub mod iptables_legacy;
 pub(crate) mod observers;
+pub(crate) mod pod_access;
 pub mod policy_routing;
 pub mod reverse_path;
 pub(crate) mod weft_tables;

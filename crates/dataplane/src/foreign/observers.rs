@@ -4,16 +4,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_netlink::codec::{Writer, attr, attrs, be32, ip, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::batch::ignore_enoent;
 use weft_nftables::layout::signals::DNS_QUEUE;
 use weft_nftables::layout::tables::NFT_TABLE;
+use weft_nftables::read::{ParsedRule, Scope, for_each_chain, for_each_rule, list_tables};
 use weft_proto::Family;
 use weft_proto::names::is_host_ifname;
 
-use super::forward_chains::{cmp_value, expressions};
 use super::iptables_legacy;
 
 /// Returns the ifindexes of the devices with a capture of all protocols. A capture on "any" is not
@@ -54,89 +52,43 @@ pub(crate) struct RuleReferences {
 impl RuleReferences {
     pub(crate) fn read(nft: &mut NetlinkSocket) -> Result<Self, NetlinkError> {
         let mut refs = Self::default();
-        let tables =
-            for_each_rule(nft, |_, body| refs.add_rule(attr(body, 4).unwrap_or_default()))?;
+        let tables = list_observed_tables(nft)?;
+        for (family, table) in &tables {
+            for_each_rule(nft, Scope::table(*family, table), |rule| refs.add_rule(&rule))?;
+        }
         if tables.iter().any(|(family, _)| *family == NFPROTO_NETDEV) {
-            nft.dump_nft(
-                NFT_MSG_GETCHAIN,
-                |w| nfgen_header(w, NFPROTO_NETDEV, 0),
-                |_, payload| {
-                    if table_name(payload).is_some_and(|table| may_observe(&table)) {
-                        refs.add_hook(
-                            payload.get(4..).and_then(|body| attr(body, 4)).unwrap_or_default(),
-                        );
-                    }
-                },
-            )?;
+            for_each_chain(nft, NFPROTO_NETDEV, |chain| {
+                if let Some(base) = chain.base.filter(|_| may_observe(&chain.table)) {
+                    refs.add_devices(base.devices.iter());
+                }
+            })?;
         }
         for family in Family::ALL {
-            for table in ["raw", "mangle", "filter"] {
-                let Some((_, entries)) = iptables_legacy::read_table(family, table) else {
-                    continue;
-                };
-                refs.addresses.extend(iptables_legacy::host_addresses(&entries, family));
-                iptables_legacy::interface_names(&entries, family)
-                    .for_each(|name| refs.add_device(name));
+            for name in ["raw", "mangle", "filter"] {
+                let Some(table) = iptables_legacy::read_table(family, name) else { continue };
+                table.rules().for_each(|rule| refs.add_rule(&rule));
             }
         }
         Ok(refs)
     }
 
-    fn add_rule(&mut self, rule: &[u8]) {
-        // Track what was loaded, because `cmp` is also used for marks and counters.
-        let mut is_address = false;
-        for (name, data) in expressions(rule) {
-            match name.as_str() {
-                "cmp" if is_address => self.addresses.extend(ip(cmp_value(data))),
-                "cmp" => self.add_device(cmp_value(data)),
-                _ => {
-                    is_address = name == "payload"
-                        && attr(data, 2).and_then(be32) == Some(NFT_PAYLOAD_NETWORK_HEADER);
-                }
-            }
-        }
+    /// Unknown conditions mention nothing, so a pod that is only in a set is not found.
+    fn add_rule(&mut self, rule: &ParsedRule) {
+        let hosts = rule.networks().filter(|net| net.prefix_len() == net.max_prefix_len());
+        self.addresses.extend(hosts.map(|net| net.addr()));
+        self.add_devices(rule.interfaces().map(|interface| &interface.name));
     }
 
-    /// Adds the device, or the list of devices, that a `netdev` chain is attached to.
-    fn add_hook(&mut self, hook: &[u8]) {
-        let listed = attrs(attr(hook, 4).unwrap_or_default()).map(|(_, name)| name);
-        listed.chain(attr(hook, 3)).for_each(|name| self.add_device(name));
-    }
-
-    fn add_device(&mut self, name: &[u8]) {
-        self.devices.extend(Some(text(name)).filter(|name| is_host_ifname(name)));
+    fn add_devices<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
+        self.devices.extend(names.filter(|name| is_host_ifname(name)).cloned());
     }
 }
 
-/// Calls `each` with the family and the attributes of every rule in the tables that [`may_observe`]
-/// accepts. Returns those tables.
-pub(super) fn for_each_rule(
+/// Returns the family and the name of the tables that [`may_observe`] accepts.
+pub(super) fn list_observed_tables(
     nft: &mut NetlinkSocket,
-    mut each: impl FnMut(u8, &[u8]),
 ) -> Result<Vec<(u8, String)>, NetlinkError> {
-    let mut tables = Vec::new();
-    nft.dump_nft(
-        NFT_MSG_GETTABLE,
-        |w| nfgen_header(w, 0, 0),
-        |_, payload| {
-            let table = table_name(payload).filter(|table| may_observe(table));
-            tables.extend(payload.first().copied().zip(table));
-        },
-    )?;
-    for (family, table) in &tables {
-        let request = |w: &mut Writer| {
-            nfgen_header(w, *family, 0);
-            w.attr_str(1, table);
-        };
-        ignore_enoent(nft.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
-            each(*family, payload.get(4..).unwrap_or_default());
-        }))?;
-    }
-    Ok(tables)
-}
-
-pub(super) fn table_name(payload: &[u8]) -> Option<String> {
-    attr(payload.get(4..)?, 1).map(text)
+    Ok(list_tables(nft)?.into_iter().filter(|(_, table)| may_observe(table)).collect())
 }
 
 /// Returns whether a table's rules should be scanned for mentions of pods. Excludes weft's own

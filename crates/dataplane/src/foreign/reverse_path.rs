@@ -4,37 +4,40 @@
 
 use std::collections::BTreeSet;
 
-use weft_netlink::codec::{attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_nftables::read::{
+    Criterion, End, Match, ParsedRule, Scope, for_each_chain, for_each_rule, table_name,
+};
 use weft_proto::Family;
 use weft_proto::names::BRIDGE;
 
-use super::forward_chains::{cmp_value, expressions, parse_base_chain};
-use super::observers::{for_each_rule, may_observe, table_name};
+use super::observers::{list_observed_tables, may_observe};
 
 /// Returns the families with such a rule in nftables or iptables-nft. A rule does not count if it is for
 /// one interface, or if its chain has treated weft's interfaces before.
 pub fn find_strict_families(nft: &mut NetlinkSocket) -> Result<BTreeSet<Family>, NetlinkError> {
-    let (mut checks, mut exempting_chains) = (Vec::new(), BTreeSet::new());
-    for_each_rule(nft, |family, body| {
-        let name = |kind| attr(body, kind).map(text).unwrap_or_default();
-        let chain = (family, name(NFTA_RULE_TABLE), name(NFTA_RULE_CHAIN));
-        let rule = RuleSummary::of(attr(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default());
-        let applies = rule.has_verdict && !rule.is_for_one_interface;
-        if rule.mentions_weft {
-            exempting_chains.insert(chain);
-        } else if rule.is_strict && applies && !exempting_chains.contains(&chain) {
-            checks.push((chain, rule));
-        }
-    })?;
     let mut families = BTreeSet::new();
-    for (chain, rule) in checks {
-        // The mark is gone before the forward hook.
-        if !rule.reads_mark || is_forward_chain(nft, &chain)? {
-            let number = rule.family.unwrap_or(chain.0);
-            let applies = |own: &Family| [own.af_number(), NFPROTO_INET].contains(&number);
-            families.extend(Family::ALL.into_iter().filter(applies));
+    for (table_family, table) in list_observed_tables(nft)? {
+        let (mut checks, mut exempting_chains) = (Vec::new(), BTreeSet::new());
+        for_each_rule(nft, Scope::table(table_family, &table), |rule| {
+            if tests_weft_input(&rule) {
+                exempting_chains.insert(rule.chain);
+            } else if !exempting_chains.contains(&rule.chain) {
+                checks.extend(strict_lookup_flags(&rule).map(|flags| (rule, flags)));
+            }
+        })?;
+        for (rule, flags) in checks {
+            // The mark is gone before the forward hook.
+            if flags & NFTA_FIB_F_MARK == 0
+                || is_forward_chain(nft, table_family, &table, &rule.chain)?
+            {
+                families.extend(
+                    Family::ALL
+                        .into_iter()
+                        .filter(|family| applies_to(&rule, table_family, *family)),
+                );
+            }
         }
     }
     Ok(families)
@@ -42,18 +45,14 @@ pub fn find_strict_families(nft: &mut NetlinkSocket) -> Result<BTreeSet<Family>,
 
 fn is_forward_chain(
     nft: &mut NetlinkSocket,
-    (family, table, name): &(u8, String, String),
+    family: u8,
+    table: &str,
+    name: &str,
 ) -> Result<bool, NetlinkError> {
     let mut is_found = false;
-    nft.dump_nft(
-        NFT_MSG_GETCHAIN,
-        |w| nfgen_header(w, *family, 0),
-        |_, payload| {
-            is_found |= parse_base_chain(payload).is_some_and(|(hook, chain)| {
-                (hook, &chain.table, &chain.chain) == (NF_INET_FORWARD, table, name)
-            });
-        },
-    )?;
+    for_each_chain(nft, family, |chain| {
+        is_found |= chain.table == table && chain.name == name && chain.is_on_hook(NF_INET_FORWARD);
+    })?;
     Ok(is_found)
 }
 
@@ -64,50 +63,36 @@ pub fn is_relevant_event(kind: u16, payload: &[u8]) -> bool {
         && table_name(payload).is_some_and(|table| may_observe(&table))
 }
 
-#[derive(Default)]
-struct RuleSummary {
-    is_strict: bool,
-    reads_mark: bool,
-    has_verdict: bool,
-    mentions_weft: bool,
-    is_for_one_interface: bool,
-    /// The value of `meta nfproto`.
-    family: Option<u8>,
+fn tests_weft_input(rule: &ParsedRule) -> bool {
+    rule.matches.iter().any(|it| {
+        matches!(&it.criterion, Criterion::Interface(End::Source, input) if input.name.starts_with(BRIDGE))
+    })
 }
 
-impl RuleSummary {
-    fn of(rule: &[u8]) -> Self {
-        let (mut summary, mut loaded_meta) = (Self::default(), None);
-        for (name, data) in expressions(rule) {
-            let number = |kind| attr(data, kind).and_then(be32);
-            match (name.as_str(), loaded_meta) {
-                ("fib", _) => {
-                    let flags = number(3).unwrap_or_default();
-                    let checked = flags & (NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF);
-                    summary.reads_mark |= flags & NFTA_FIB_F_MARK != 0;
-                    summary.is_strict |= checked == NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF
-                        && number(2) != Some(NFT_FIB_RESULT_ADDRTYPE);
-                }
-                ("match", _) if attr(data, 1).map(text).as_deref() == Some("rpfilter") => {
-                    let flags = attr(data, 3).and_then(<[u8]>::first);
-                    summary.is_strict |= flags.is_some_and(|flags| {
-                        flags & (XT_RPFILTER_LOOSE | XT_RPFILTER_VALID_MARK) == 0
-                    });
-                }
-                ("cmp", Some(NFT_META_NFPROTO)) => {
-                    summary.family = cmp_value(data).first().copied();
-                }
-                ("cmp", Some(NFT_META_IIFNAME | NFT_META_IIF)) => {
-                    summary.mentions_weft |= cmp_value(data).starts_with(BRIDGE.as_bytes());
-                    summary.is_for_one_interface |= number(2) == Some(NFT_CMP_EQ);
-                }
-                ("immediate" | "reject", _) => summary.has_verdict = true,
-                _ => {}
-            }
-            loaded_meta = number(2).filter(|_| name == "meta");
-        }
-        summary
-    }
+/// Returns the `NFTA_FIB_F_*` flags if the rule acts on a strict reverse path check for all interfaces.
+/// Unknown conditions are assumed to match.
+fn strict_lookup_flags(rule: &ParsedRule) -> Option<u32> {
+    const STRICT_FLAGS: u32 = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF;
+    let is_for_one_interface = rule.required().any(|it| {
+        matches!(
+            it,
+            Criterion::Interface(End::Source, _) | Criterion::InterfaceIndex(End::Source, _)
+        )
+    });
+    let flags = rule.matches.iter().find_map(|it| match it.criterion {
+        Criterion::RouteExists(flags) if flags & STRICT_FLAGS == STRICT_FLAGS => Some(flags),
+        _ => None,
+    });
+    flags.filter(|_| rule.verdict.is_some() && !is_for_one_interface)
+}
+
+fn applies_to(rule: &ParsedRule, table_family: u8, family: Family) -> bool {
+    let allows_family = |it: &Match| match it.criterion {
+        Criterion::Family(tested) => (tested == family) != it.negated,
+        _ => true,
+    };
+    [family.af_number(), NFPROTO_INET].contains(&table_family)
+        && rule.matches.iter().all(allows_family)
 }
 
 #[cfg(test)]
@@ -132,6 +117,7 @@ mod tests {
         for (command, expected) in [
             (nft("fib saddr . iif oif missing drop"), &Family::ALL[..]),
             (nft("meta nfproto ipv6 fib saddr . iif oif missing drop"), &[Family::V6]),
+            (nft("meta nfproto != ipv6 fib saddr . iif oif missing drop"), &[Family::V4]),
             (nft("iifname != lo fib saddr . iif oif missing drop"), &Family::ALL),
             (nft("fib saddr . mark . iif oif missing drop"), &[]),
             (

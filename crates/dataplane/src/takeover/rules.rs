@@ -3,11 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::foreign::forward_chains::{cmp_value, expressions};
-use weft_netlink::codec::{Writer, attr, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::batch::{Batch, attrs_for_table, ignore_enoent};
+use weft_nftables::batch::{Batch, ignore_enoent};
+use weft_nftables::read::{ParsedRule, Scope, for_each_chain, for_each_raw_rule, for_each_rule};
 
 /// Name prefix of the `portmap` plugin's per-pod chains.
 const POD_CHAIN_PREFIX: &str = "CNI-DN-";
@@ -17,16 +16,16 @@ struct RuleOwner {
     /// Name prefix of its chains.
     chain_prefix: &'static str,
     /// Text in the comments of the rules that it adds to other chains.
-    comment: &'static [u8],
+    comment: &'static str,
     /// An interface that its remaining rules match, which have no such comment.
-    bridge: Option<&'static [u8]>,
+    bridge: Option<&'static str>,
 }
 
 /// How to recognize the firewall rules of Calico, flannel and Weave Net, in any version.
 const RULE_OWNERS: [RuleOwner; 3] = [
-    RuleOwner { chain_prefix: "cali-", comment: b"cali:", bridge: None },
-    RuleOwner { chain_prefix: "FLANNEL-", comment: b"flanneld ", bridge: None },
-    RuleOwner { chain_prefix: "WEAVE", comment: b"Weave Net control port", bridge: Some(b"weave") },
+    RuleOwner { chain_prefix: "cali-", comment: "cali:", bridge: None },
+    RuleOwner { chain_prefix: "FLANNEL-", comment: "flanneld ", bridge: None },
+    RuleOwner { chain_prefix: "WEAVE", comment: "Weave Net control port", bridge: Some("weave") },
 ];
 const IPTABLES_TABLES: [&str; 4] = ["filter", "nat", "mangle", "raw"];
 /// nftables tables that belong entirely to flannel or Calico.
@@ -37,21 +36,6 @@ const OWNED_TABLES: [(u8, &str); 4] = [
     (NFPROTO_IPV6, "calico"),
 ];
 
-/// Calls `each` with the attributes of every rule in a table. A missing table counts as empty.
-fn for_each_rule(
-    socket: &mut NetlinkSocket,
-    (family, table): (u8, &str),
-    mut each: impl FnMut(&[u8]),
-) -> Result<(), NetlinkError> {
-    let request = |w: &mut Writer| {
-        nfgen_header(w, family, 0);
-        w.attr_str(1, table);
-    };
-    ignore_enoent(socket.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
-        attrs_for_table(payload, table).into_iter().for_each(&mut each);
-    }))
-}
-
 /// Removes the `portmap` chains of host ports that no longer exist. The chains of other plugins'
 /// pods are still referenced, so the kernel rejects their deletion.
 pub(super) fn remove_stale_host_ports(socket: &mut NetlinkSocket) -> Result<(), NetlinkError> {
@@ -59,15 +43,15 @@ pub(super) fn remove_stale_host_ports(socket: &mut NetlinkSocket) -> Result<(), 
     let table = "nat";
     let mut chains = BTreeSet::new();
     for family in [NFPROTO_IPV4, NFPROTO_IPV6] {
-        for_each_rule(socket, (family, table), |rule| {
-            let chain = attr(rule, 2).map(text).filter(|name| name.starts_with(POD_CHAIN_PREFIX));
+        for_each_raw_rule(socket, Scope::table(family, table), |rule| {
+            let chain = Some(rule.chain()).filter(|name| name.starts_with(POD_CHAIN_PREFIX));
             chains.extend(chain.map(|name| (family, name)));
         })?;
     }
     for (family, chain) in chains {
         let mut batch = Batch::new(socket, table);
-        batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| w.attr_str(2, &chain));
-        batch.add_in_family(NFT_MSG_DELCHAIN, 0, family, |w| w.attr_str(3, &chain));
+        batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| w.attr_str(NFTA_RULE_CHAIN, &chain));
+        batch.add_in_family(NFT_MSG_DELCHAIN, 0, family, |w| w.attr_str(NFTA_CHAIN_NAME, &chain));
         let _ = batch.commit();
     }
     Ok(())
@@ -101,7 +85,7 @@ pub(super) fn remove_kube_router_chains(socket: &mut NetlinkSocket) -> Result<()
         "KUBE-NWPLCY-",
     ];
     for chain_prefix in PREFIXES {
-        let controller = RuleOwner { chain_prefix, comment: b"kube-router netpol", bridge: None };
+        let controller = RuleOwner { chain_prefix, comment: "kube-router netpol", bridge: None };
         controller.remove_from(socket, NFPROTO_IPV4, "filter")?;
         controller.remove_from(socket, NFPROTO_IPV6, "filter")?;
     }
@@ -115,18 +99,15 @@ impl RuleOwner {
         family: u8,
         table: &str,
     ) -> Result<(), NetlinkError> {
-        let all = |w: &mut Writer| nfgen_header(w, family, 0);
-        let own = |name: &String| name.starts_with(self.chain_prefix);
-        let mut chains = BTreeSet::new();
-        ignore_enoent(socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
-            let name = attrs_for_table(payload, table).and_then(|body| attr(body, 3)).map(text);
-            chains.extend(name.filter(own));
-        }))?;
-        let mut rules = BTreeSet::new();
-        for_each_rule(socket, (family, table), |rule| {
-            if self.owns_rule(rule) {
-                let chain = attr(rule, 2).map(text).filter(|name| !own(name));
-                rules.extend(chain.zip(attr(rule, 3).map(<[u8]>::to_vec)));
+        let (mut chains, mut rules) = (BTreeSet::new(), BTreeSet::new());
+        for_each_chain(socket, family, |chain| {
+            if chain.table == table && self.owns_chain(&chain.name) {
+                chains.insert(chain.name);
+            }
+        })?;
+        for_each_rule(socket, Scope::table(family, table), |rule| {
+            if self.owns_rule(&rule) && !self.owns_chain(&rule.chain) {
+                rules.insert((rule.chain, rule.handle));
             }
         })?;
         if chains.is_empty() && rules.is_empty() {
@@ -135,36 +116,30 @@ impl RuleOwner {
         let mut batch = Batch::new(socket, table);
         for (chain, handle) in &rules {
             batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| {
-                w.attr_str(2, chain);
-                w.attr(3, handle);
+                w.attr_str(NFTA_RULE_CHAIN, chain);
+                w.attr(NFTA_RULE_HANDLE, &handle.to_be_bytes());
             });
         }
         // The chains jump to each other, so flush all of them before deleting any.
         for chain in &chains {
-            batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| w.attr_str(2, chain));
+            batch.add_in_family(NFT_MSG_DELRULE, 0, family, |w| w.attr_str(NFTA_RULE_CHAIN, chain));
         }
         for chain in &chains {
-            batch.add_in_family(NFT_MSG_DELCHAIN, 0, family, |w| w.attr_str(3, chain));
+            batch
+                .add_in_family(NFT_MSG_DELCHAIN, 0, family, |w| w.attr_str(NFTA_CHAIN_NAME, chain));
         }
         ignore_enoent(batch.commit())
     }
 
+    fn owns_chain(&self, name: &str) -> bool {
+        name.starts_with(self.chain_prefix)
+    }
+
     /// Returns whether the rule has this owner's comment, jumps to one of its chains, or matches
-    /// its bridge.
-    fn owns_rule(&self, rule: &[u8]) -> bool {
-        let has = |data: &[u8], word: &[u8]| data.windows(word.len()).any(|part| part == word);
-        has(rule, self.comment)
-            || expressions(attr(rule, 4).unwrap_or_default()).any(|(name, data)| {
-                match name.as_str() {
-                    "immediate" => has(data, self.chain_prefix.as_bytes()),
-                    "cmp" => self.bridge.is_some_and(|bridge| {
-                        let rest = cmp_value(data).strip_prefix(bridge).unwrap_or_default();
-                        // Without a terminating NUL, the rule would match every interface with this
-                        // prefix.
-                        !rest.is_empty() && rest.iter().all(|byte| *byte == 0)
-                    }),
-                    _ => false,
-                }
-            })
+    /// exactly its bridge. Other conditions, known or unknown, do not matter.
+    fn owns_rule(&self, rule: &ParsedRule) -> bool {
+        rule.comments.iter().any(|comment| comment.contains(self.comment))
+            || rule.jump_target().is_some_and(|chain| self.owns_chain(chain))
+            || rule.interfaces().any(|it| !it.is_prefix && Some(it.name.as_str()) == self.bridge)
     }
 }

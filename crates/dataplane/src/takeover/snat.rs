@@ -2,21 +2,21 @@
 //!
 //! The rules are evaluated for an unmarked packet from one pod to all destinations at once.
 
-mod legacy;
-mod nftables;
-
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_netlink::codec::{ip, u16_at, u32_at};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::*;
+use weft_nftables::layout::tables::NFT_TABLE;
+use weft_nftables::read::{
+    Criterion, End, Match, ParsedChain, ParsedRule, Scope, Verdict, for_each_chain, for_each_rule,
+};
 use weft_proto::Family;
 
 use crate::error::{DataplaneError, netlink_error};
+use crate::foreign::iptables_legacy;
+use crate::foreign::pod_access::MAX_JUMP_DEPTH;
 use crate::netlink::run_off_runtime;
-
-/// Maximum depth of jumps between NAT chains that is followed. The kernel allows no deeper nesting
-/// of nftables chains.
-const MAX_JUMP_DEPTH: usize = 16;
 
 /// What the host's NAT rules do with the egress traffic of one pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,8 +34,11 @@ impl EgressNat {
     pub fn read(pod: IpAddr) -> Result<Self, DataplaneError> {
         run_off_runtime(|| {
             let mut found = Self::default();
-            legacy::evaluate(pod, &mut found);
-            nftables::evaluate(&mut super::open_netfilter()?, pod, &mut found)
+            if let Some(table) = iptables_legacy::read_table(Family::of(pod), "nat") {
+                found.evaluate(pod, "POSTROUTING", &mut |chain| table.chain_rules(chain).collect());
+            }
+            found
+                .evaluate_nftables(&mut super::open_netfilter()?, pod)
                 .map_err(|e| netlink_error("read NAT rules", &e))?;
             Ok(found)
         })?
@@ -47,48 +50,85 @@ impl EgressNat {
         IpNet::aggregate(&self.masqueraded.iter().fold(all_destinations(family), remove))
     }
 
+    /// Evaluates every NAT base chain on the postrouting hook except weft's own.
+    fn evaluate_nftables(
+        &mut self,
+        socket: &mut NetlinkSocket,
+        pod: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let mut base_chains = Vec::new();
+        for_each_chain(socket, AF_UNSPEC, |chain| {
+            if is_foreign_snat_chain(&chain, Family::of(pod)) {
+                base_chains.push(chain);
+            }
+        })?;
+        let mut result = Ok(());
+        for start in base_chains {
+            // Chains are read one by one, because the table may hold thousands of kube-proxy's.
+            self.evaluate(pod, &start.name, &mut |chain| {
+                let (scope, mut rules) =
+                    (Scope::chain(start.family, &start.table, chain), Vec::new());
+                if let Err(error) = for_each_rule(socket, scope, |rule| rules.push(rule)) {
+                    result = Err(error);
+                }
+                rules
+            });
+        }
+        result
+    }
+
     /// Records which of `pod`'s destinations the NAT base chain `start` masquerades. `load` returns
     /// the rules of a chain.
-    fn evaluate<C>(&mut self, pod: IpAddr, start: &C, load: &mut impl FnMut(&C) -> Vec<Rule<C>>) {
+    fn evaluate(
+        &mut self,
+        pod: IpAddr,
+        start: &str,
+        load: &mut impl FnMut(&str) -> Vec<ParsedRule>,
+    ) {
         self.traverse(pod, start, all_destinations(Family::of(pod)), 0, load);
     }
 
     /// Evaluates a NAT chain for the `pending` destination CIDRs, and returns those that return to
     /// the calling chain.
-    fn traverse<C>(
+    fn traverse(
         &mut self,
         pod: IpAddr,
-        chain: &C,
+        chain: &str,
         mut pending: Vec<IpNet>,
         depth: usize,
-        load: &mut impl FnMut(&C) -> Vec<Rule<C>>,
+        load: &mut impl FnMut(&str) -> Vec<ParsedRule>,
     ) -> Vec<IpNet> {
         if pending.is_empty() || depth > MAX_JUMP_DEPTH {
             return pending;
         }
         let mut returned = Vec::new();
-        for Rule { matches, action } in load(chain) {
-            if matches.source.iter().any(|(cidr, negated)| cidr.contains(&pod) == *negated) {
+        for ParsedRule { matches, verdict, .. } in load(chain) {
+            let Some(verdict) = verdict else { continue };
+            if matches.iter().any(|it| test_match(it, pod) == Some(false)) {
                 continue;
             }
-            if matches.unknown {
-                self.has_other_exemptions |= matches!(action, Action::Stop);
+            // Such a rule is the host's own, and weft must not preempt it.
+            let exempts = matches!(verdict, Verdict::Accept | Verdict::Snat);
+            if matches.iter().any(|it| test_match(it, pod).is_none()) {
+                self.has_other_exemptions |= exempts;
                 continue;
             }
             let mut hit = std::mem::take(&mut pending);
-            for (cidr, negated) in &matches.destination {
+            for Match { criterion, negated } in &matches {
+                let Criterion::Address(End::Destination, cidr) = criterion else { continue };
                 let (inside, outside) = partition(hit, cidr);
                 let (matched, missed) =
                     if *negated { (outside, inside) } else { (inside, outside) };
                 hit = matched;
                 pending.extend(missed);
             }
-            match action {
-                Action::Masquerade => self.masqueraded.extend(hit),
-                Action::Stop => self.has_explicit_exemptions |= !hit.is_empty(),
-                Action::Return => returned.extend(hit),
-                Action::Jump(to) => pending.extend(self.traverse(pod, &to, hit, depth + 1, load)),
-                Action::Goto(to) => returned.extend(self.traverse(pod, &to, hit, depth + 1, load)),
+            match verdict {
+                Verdict::Masquerade => self.masqueraded.extend(hit),
+                Verdict::Return => returned.extend(hit),
+                Verdict::Jump(to) => pending.extend(self.traverse(pod, &to, hit, depth + 1, load)),
+                Verdict::Goto(to) => returned.extend(self.traverse(pod, &to, hit, depth + 1, load)),
+                _ if exempts => self.has_explicit_exemptions |= !hit.is_empty(),
+                _ => pending.extend(hit),
             }
         }
         returned.extend(pending);
@@ -96,57 +136,28 @@ impl EgressNat {
     }
 }
 
-/// A NAT rule that can match an unmarked packet. `C` identifies a chain.
-#[derive(Debug, Clone)]
-struct Rule<C> {
-    matches: Matches,
-    action: Action<C>,
+fn is_foreign_snat_chain(chain: &ParsedChain, family: Family) -> bool {
+    let applies = chain.family == family.af_number()
+        || chain.family == NFPROTO_INET && chain.table != NFT_TABLE;
+    applies
+        && chain
+            .base
+            .as_ref()
+            .is_some_and(|base| base.hook == NF_INET_POST_ROUTING && base.kind == "nat")
 }
 
-/// The match conditions of a rule. The flag paired with a CIDR negates it.
-#[derive(Debug, Clone, Default)]
-struct Matches {
-    source: Vec<(IpNet, bool)>,
-    destination: Vec<(IpNet, bool)>,
-    /// The rule has a condition that is not evaluated, so it counts as not matching.
-    unknown: bool,
-}
-
-#[derive(Debug, Clone)]
-enum Action<C> {
-    Masquerade,
-    /// Accept, or SNAT to a fixed address. Such a rule is the host's own, and weft must not preempt it.
-    Stop,
-    Return,
-    Jump(C),
-    Goto(C),
-}
-
-impl Matches {
-    /// Adds an xtables match. Returns `None` if it never matches an unmarked packet.
-    fn add_xt_match(&mut self, name: &str, info: &[u8]) -> Option<()> {
-        /// `struct xt_addrtype_info_v1` for `! --dst-type LOCAL`: source, destination, flags.
-        const NOT_LOCAL: (u16, u16, u32) = (0, 1 << 2, 2);
-        match name {
-            "comment" => {}
-            // `struct xt_mark_mtinfo1`: mark, mask, invert.
-            "mark" => return ((u32_at(info, 0)? == 0) == (*info.get(8)? == 0)).then_some(()),
-            "addrtype" if (u16_at(info, 0)?, u16_at(info, 2)?, u32_at(info, 4)?) == NOT_LOCAL => {}
-            _ => self.unknown = true,
-        }
-        Some(())
-    }
-}
-
-impl<C> Action<C> {
-    /// Returns the action of an xtables target, or `None` if the packet continues.
-    fn of_xt_target(name: &str) -> Option<Self> {
-        match name {
-            "MASQUERADE" => Some(Self::Masquerade),
-            "SNAT" => Some(Self::Stop),
-            _ => None,
-        }
-    }
+/// Tests an unmarked packet from `pod` to another host. The caller splits the destinations, so they
+/// always match here. Returns `None` for any other condition, and its rule then counts as not matching.
+fn test_match(condition: &Match, pod: IpAddr) -> Option<bool> {
+    let result = match condition.criterion {
+        Criterion::Address(End::Destination, _) => return Some(true),
+        Criterion::Address(End::Source, net) => net.contains(&pod),
+        Criterion::AddressType(End::Destination, RTN_LOCAL) => false,
+        Criterion::Family(family) => family == Family::of(pod),
+        Criterion::Mark { value, .. } => value == 0,
+        _ => return None,
+    };
+    Some(result != condition.negated)
 }
 
 fn all_destinations(family: Family) -> Vec<IpNet> {
@@ -168,11 +179,20 @@ fn partition(mut set: Vec<IpNet>, cidr: &IpNet) -> (Vec<IpNet>, Vec<IpNet>) {
     (inside, outside)
 }
 
-/// Builds a CIDR from the leading bytes of an address and their mask.
-fn cidr(family: Family, address: &[u8], mask: &[u8]) -> Option<IpNet> {
-    let mut octets = vec![0; family.address_len()];
-    octets.get_mut(..address.len())?.copy_from_slice(address);
-    let bits: u32 = mask.iter().map(|byte| byte.count_ones()).sum();
-    let net = IpNet::new(ip(&octets)?, u8::try_from(bits).ok()?).ok()?;
-    Some(net.trunc())
+#[cfg(test)]
+mod tests {
+    use weft_testkit::Ns;
+
+    use super::*;
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
+    fn the_chain_policy_of_iptables_legacy_is_not_an_exemption() {
+        let ns = Ns::new("snat");
+        let read = || ns.run(|| EgressNat::read([10, 244, 1, 2].into())).unwrap();
+        ns.sh("iptables-legacy -w -t nat -A POSTROUTING -s 172.17.0.0/16 -j MASQUERADE");
+        assert_eq!(read(), EgressNat::default());
+        ns.sh("iptables-legacy -w -t nat -A POSTROUTING -j ACCEPT");
+        assert!(read().has_explicit_exemptions);
+    }
 }

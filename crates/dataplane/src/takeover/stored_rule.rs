@@ -1,19 +1,17 @@
 //! Reads another program's nftables rules as raw attributes, so that they can be moved or
 //! rewritten without being understood.
 
-use weft_netlink::codec::{Writer, attr, nfgen_header, text};
+use weft_netlink::codec::Writer;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::batch::{Batch, attrs_for_table, ignore_enoent};
-
-use crate::foreign::forward_chains::expressions;
+use weft_nftables::batch::Batch;
+use weft_nftables::read::{ParsedRule, Scope, for_each_raw_rule};
 
 /// A rule as the kernel dumps it.
 #[derive(Debug, Clone)]
 pub(super) struct StoredRule {
     family: u8,
-    chain: String,
-    handle: Vec<u8>,
+    parsed: ParsedRule,
     expressions: Vec<u8>,
     userdata: Vec<u8>,
 }
@@ -25,25 +23,16 @@ pub(super) fn list_rules(
     table: &str,
     chain: &str,
 ) -> Result<Vec<StoredRule>, NetlinkError> {
-    let request = |w: &mut Writer| {
-        nfgen_header(w, family, 0);
-        w.attr_str(NFTA_RULE_TABLE, table);
-        w.attr_str(NFTA_RULE_CHAIN, chain);
-    };
     socket.retry_or_accept(|socket| {
         let mut rules = Vec::new();
-        ignore_enoent(socket.dump_nft(NFT_MSG_GETRULE, request, |_, payload| {
-            let Some(body) = attrs_for_table(payload, table) else { return };
-            let bytes = |kind| attr(body, kind).unwrap_or_default().to_vec();
+        for_each_raw_rule(socket, Scope::chain(family, table, chain), |rule| {
             rules.push(StoredRule {
                 family,
-                chain: text(&bytes(NFTA_RULE_CHAIN)),
-                handle: bytes(NFTA_RULE_HANDLE),
-                expressions: bytes(NFTA_RULE_EXPRESSIONS),
-                userdata: bytes(NFTA_RULE_USERDATA),
+                parsed: rule.parse(),
+                expressions: rule.expressions().to_vec(),
+                userdata: rule.userdata().to_vec(),
             });
-        }))?;
-        rules.retain(|rule| rule.chain == chain);
+        })?;
         Ok(rules)
     })
 }
@@ -53,28 +42,25 @@ fn position(bytes: &[u8], part: &str) -> Option<usize> {
 }
 
 impl StoredRule {
-    /// Returns true if the rule's comment contains `part`. iptables-nft keeps comments in a match
-    /// expression or in the user data, depending on its version.
+    /// Returns true if a comment of the rule contains `part`.
     pub(super) fn mentions(&self, part: &str) -> bool {
-        position(&self.expressions, part).or_else(|| position(&self.userdata, part)).is_some()
+        self.parsed.comments.iter().any(|comment| comment.contains(part))
     }
 
-    /// Returns the comment of a rule that nft wrote.
+    /// Returns the rule's first comment.
     pub(super) fn comment(&self) -> Option<String> {
-        weft_nftables::batch::parse_comment(&self.userdata)
+        self.parsed.comments.first().cloned()
     }
 
     /// Returns the chain that the rule jumps to.
     pub(super) fn jump_target(&self) -> Option<String> {
-        let mut immediates = expressions(&self.expressions).filter(|(name, _)| name == "immediate");
-        // NFTA_IMMEDIATE_DATA, NFTA_DATA_VERDICT, NFTA_VERDICT_CHAIN
-        immediates.find_map(|(_, data)| attr(attr(attr(data, 2)?, 2)?, 2).map(text))
+        self.parsed.jump_target().map(str::to_owned)
     }
 
     pub(super) fn delete(&self, batch: &mut Batch<'_>) {
         batch.add_in_family(NFT_MSG_DELRULE, 0, self.family, |w| {
-            w.attr_str(NFTA_RULE_CHAIN, &self.chain);
-            w.attr(NFTA_RULE_HANDLE, &self.handle);
+            w.attr_str(NFTA_RULE_CHAIN, &self.parsed.chain);
+            w.attr(NFTA_RULE_HANDLE, &self.parsed.handle.to_be_bytes());
         });
     }
 
@@ -89,14 +75,15 @@ impl StoredRule {
     /// Replaces `from` with `to` in the rule's comment, in place. Both must have the same length.
     pub(super) fn replace_comment(&self, batch: &mut Batch<'_>, from: &str, to: &str) {
         let mut changed = self.clone();
+        // iptables-nft keeps comments in a match or in the user data, depending on its version.
         for bytes in [&mut changed.expressions, &mut changed.userdata] {
             if let Some(start) = position(bytes, from) {
                 bytes.iter_mut().skip(start).zip(to.bytes()).for_each(|(old, new)| *old = new);
             }
         }
         batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_REPLACE, self.family, |w| {
-            w.attr(NFTA_RULE_HANDLE, &self.handle);
-            changed.write(w, &self.chain);
+            w.attr(NFTA_RULE_HANDLE, &self.parsed.handle.to_be_bytes());
+            changed.write(w, &self.parsed.chain);
         });
     }
 

@@ -6,6 +6,7 @@ use weft_proto::id::NodeId;
 
 use super::node::{intent, node};
 use super::ns::{apply_intent, stop};
+use crate::foreign::{docker, iptables_legacy};
 use crate::{DataplaneConfig, DataplaneHandle, cleanup};
 use weft_testkit::{Ns, eventually};
 
@@ -127,8 +128,10 @@ fn input_accept_does_not_count_as_forward_accept() {
     eventually("the accept rules", || {
         list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|t| t == ACCEPTS)
     });
-    // This rule, as `ufw route allow` adds it, makes weft's accept rules unnecessary.
-    ns.sh("iptables-nft -A ufw-user-forward -s 10.32.0.0/12 -j ACCEPT");
+    // These rules, as `ufw route allow` adds them, make weft's accept rules unnecessary.
+    ns.sh(
+        "for end in -s -d; do iptables-nft -A ufw-user-forward $end 10.32.0.0/12 -j ACCEPT; done",
+    );
     trigger_reconcile(&ns);
     let left = ["-P FORWARD DROP", "-A FORWARD -j ufw-user-forward"];
     eventually("the accept rules to be removed", || {
@@ -164,6 +167,42 @@ fn a_rule_that_only_mentions_pods_does_not_replace_the_accept_rules() {
         eventually(rule, has_accepts);
     }
     assert!(forward_drops(&handle).is_empty());
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn narrow_rules_for_pods_are_reported_and_change_no_traffic() {
+    let ns = node("fwd");
+    let rule = "FORWARD -s 10.32.0.0/12 -j ACCEPT";
+    ns.sh(&format!("iptables-nft -P FORWARD DROP && iptables-nft -A {rule}"));
+    let handle = start(&ns);
+    let note = || condition_texts(&Reason::ForwardRestricted, &handle).concat();
+    eventually("the note", || note().contains("weft does not override them"));
+    assert!(note().contains("ip saddr 10.32.0.0/12 accept (chain FORWARD)"), "{}", note());
+    assert_eq!(list_forward_chain(&ns, "iptables-nft").len(), 2, "the firewall must stay closed");
+    ns.sh(&format!("iptables-nft -D {rule}"));
+    eventually("the note to clear", || note().is_empty());
+    // The rule alone would not accept the replies to pods.
+    ns.sh(&format!("iptables-nft -A {rule}"));
+    eventually("the other note", || note().contains("accept the rest"));
+    assert_eq!(list_forward_chain(&ns, "iptables-nft")[1..3], ACCEPTS);
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_rule_that_only_mentions_pods_does_not_hide_a_drop_in_iptables_legacy() {
+    let ns = Ns::new("fwd");
+    let ranges = ["10.32.0.0/12".parse().unwrap()];
+    let count_after = |arguments: &str| {
+        ns.sh(&format!("iptables-legacy -w {arguments}"));
+        ns.run(|| iptables_legacy::conditions(&ranges, &docker::Host::default())).len()
+    };
+    assert_eq!(count_after("-A FORWARD -j REJECT"), 1);
+    assert_eq!(count_after("-P FORWARD DROP"), 1);
+    for rule in INSUFFICIENT_RULES {
+        assert_eq!(count_after(&format!("-I FORWARD {rule}")), 1, "{rule}");
+    }
+    assert_eq!(count_after("-I FORWARD -s 10.32.0.0/12 -j ACCEPT"), 0);
 }
 
 /// Verdict maps are not inspected, but they never lead to the base chain of another hook.

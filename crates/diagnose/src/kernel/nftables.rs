@@ -3,10 +3,11 @@
 use nix::libc::NETLINK_NETFILTER;
 use weft_netlink::codec::{attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFT_MSG_GETSET};
+use weft_netlink::uapi::{NFT_MSG_GETCHAIN, NFT_MSG_GETSET};
 use weft_nftables::batch;
+use weft_nftables::read::{Scope, for_each_raw_rule};
 use weft_nftables::render::{
-    format_base_chain, format_data, format_rule, is_weft_table, split_table,
+    family_name, format_base_chain, format_data, format_rule, is_weft_table, split_table,
 };
 
 use super::Lines;
@@ -26,11 +27,11 @@ pub(crate) fn dump(
             if is_weft_table(&line) { &mut ours } else { &mut theirs }.add(format_args!("{line}"));
         }
     });
-    let rules = socket.dump_nft(NFT_MSG_GETRULE, all, |_, payload| {
-        let Some((table, body)) = split_table(payload) else { return };
+    let rules = for_each_raw_rule(&mut socket, Scope::ALL, |rule| {
+        let table = format!("{} {}", family_name(rule.family), rule.table());
         let lines = if is_weft_table(&table) { &mut ours } else { &mut theirs };
         if others || is_weft_table(&table) {
-            let line = if lines.is_full() { None } else { format_rule(&table, body) };
+            let line = if lines.is_full() { None } else { format_rule(&table, rule.attributes) };
             lines.add(format_args!("{}", line.unwrap_or(table)));
         }
     });

@@ -1,11 +1,11 @@
 //! Finds kube-proxy's rules in the kernel, and removes those that it has left behind.
 
-use weft_dataplane::foreign::forward_chains::jump_target;
 use weft_dataplane::foreign::iptables_legacy;
-use weft_netlink::codec::{Writer, attr, nfgen_header, text};
+use weft_netlink::codec::{Writer, nfgen_header};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::batch::{Batch, attrs_for_table, ignore_enoent, nft_msg_type};
+use weft_nftables::batch::{Batch, ignore_enoent, nft_msg_type};
+use weft_nftables::read::{Scope, for_each_chain, for_each_rule};
 use weft_proto::Family;
 
 const NFTABLES_TABLE: &str = "kube-proxy";
@@ -95,33 +95,21 @@ fn remove_chains(
     table: &str,
 ) -> Result<(), NetlinkError> {
     // In the filter table, KUBE-NODEPORTS only lets health checks through the host's firewall.
-    let is_service_chain = |name: &String| {
+    let is_service_chain = |name: &str| {
         SERVICE_CHAIN_PREFIXES.iter().any(|it| name.starts_with(it))
-            && (table, name.as_str()) != ("filter", "KUBE-NODEPORTS")
+            && (table, name) != ("filter", "KUBE-NODEPORTS")
     };
     let (chains, jumps) = socket.retry_or_accept(|socket| {
         let (mut names, mut jumps) = (Vec::new(), Vec::new());
-        socket.dump_nft(
-            NFT_MSG_GETCHAIN,
-            |w| write_query(w, family, table),
-            |_, payload| {
-                let body = attrs_for_table(payload, table).unwrap_or_default();
-                names.extend(attr(body, NFTA_CHAIN_NAME).map(text));
-            },
-        )?;
-        let (chains, others): (Vec<_>, Vec<_>) = names.into_iter().partition(is_service_chain);
+        for_each_chain(socket, family.af_number(), |chain| {
+            names.extend((chain.table == table).then_some(chain.name));
+        })?;
+        let (chains, others): (Vec<_>, Vec<_>) =
+            names.into_iter().partition(|name| is_service_chain(name));
         for chain in others {
-            let query = |w: &mut Writer| {
-                write_query(w, family, table);
-                w.attr_str(NFTA_RULE_CHAIN, &chain);
-            };
-            socket.dump_nft(NFT_MSG_GETRULE, query, |_, payload| {
-                let body = attrs_for_table(payload, table).unwrap_or_default();
-                let target = attr(body, NFTA_RULE_EXPRESSIONS).and_then(jump_target);
-                if target.as_ref().is_some_and(is_service_chain) {
-                    jumps.extend(
-                        attr(body, NFTA_RULE_HANDLE).map(|it| (chain.clone(), it.to_vec())),
-                    );
+            for_each_rule(socket, Scope::chain(family.af_number(), table, &chain), |rule| {
+                if rule.jump_target().is_some_and(is_service_chain) {
+                    jumps.push((rule.chain, rule.handle));
                 }
             })?;
         }
@@ -131,7 +119,7 @@ fn remove_chains(
     for (chain, handle) in &jumps {
         batch.add_in_family(NFT_MSG_DELRULE, 0, family.af_number(), |w| {
             w.attr_str(NFTA_RULE_CHAIN, chain);
-            w.attr(NFTA_RULE_HANDLE, handle);
+            w.attr(NFTA_RULE_HANDLE, &handle.to_be_bytes());
         });
     }
     // All chains are flushed first, because they jump to each other.

@@ -10,8 +10,12 @@ use weft_dataplane::foreign::{forward_chains, iptables_legacy};
 use weft_dataplane::{events, observe};
 use weft_netlink::codec::{Writer, attrs, messages};
 use weft_netlink::route::{Neighbor, Route, TcObject};
-use weft_netlink::uapi::{NLM_F_ACK, NLMSG_HDRLEN};
+use weft_netlink::uapi::{
+    NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFTA_RULE_EXPRESSIONS, NLM_F_ACK, NLMSG_HDRLEN,
+};
 use weft_nftables::batch::{encode_comment, parse_chain, parse_comment};
+use weft_nftables::read::legacy::LegacyTable;
+use weft_nftables::read::{ParsedChain, RawRule};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
@@ -53,8 +57,6 @@ fn check_nested_attrs(bytes: &[u8], depth: usize) {
 
 /// Fuzzes an nftables message: chains, comments, and the analysis of foreign rules.
 pub(super) fn nftables(bytes: &[u8]) {
-    let ranges: Vec<IpNet> =
-        ["10.32.0.0/12", "fd00::/48"].iter().filter_map(|text| text.parse().ok()).collect();
     if let Some((name, _)) = bytes.get(4..).and_then(parse_chain) {
         assert!(name.len() <= 3 * bytes.len());
     }
@@ -62,30 +64,34 @@ pub(super) fn nftables(bytes: &[u8]) {
         let short = !mark.contains('\u{fffd}') && mark.len() < 255;
         assert!(!short || parse_comment(&encode_comment(&mark)) == Some(mark));
     }
-    if let Some((_, chain)) = forward_chains::parse_base_chain(bytes) {
+    if let Some((_, chain)) =
+        ParsedChain::from_message(bytes).and_then(forward_chains::Chain::from_parsed)
+    {
         let chains = [chain];
-        let _ = forward_chains::plan_edits(&chains, &ranges, Accepted::PodsAndServices);
-        let _ = forward_chains::conditions(forward_chains::blockers(&chains, &ranges));
+        let _ = forward_chains::plan_edits(&chains, Accepted::PodsAndServices);
+        let _ = forward_chains::conditions(forward_chains::blockers(&chains));
     }
     for kind in 0..16 {
         let _ = forward_chains::is_relevant_event(kind, bytes);
     }
-    let (drops, passes) =
-        (forward_chains::drops_everything(bytes), forward_chains::allowed_ranges(bytes, &ranges));
-    assert!(!drops || passes.is_empty(), "a rule that drops everything cannot accept anything");
+    let mut attributes = Writer::default();
+    attributes.attr(NFTA_RULE_EXPRESSIONS, bytes);
+    for family in [NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6] {
+        let rule = RawRule { family, attributes: attributes.bytes() }.parse();
+        assert!(rule.networks().all(|net| net == net.trunc()), "a network has host bits");
+        let _ = rule.to_string();
+    }
 }
 
-/// Fuzzes an iptables-legacy table. The input is the offset of the policy, followed by the entries.
+/// Fuzzes an iptables-legacy table. The input is the offset of a second chain, followed by the entries.
 pub(super) fn legacy_table(bytes: &[u8]) {
     let ranges: Vec<IpNet> = "10.32.0.0/12".parse().into_iter().collect();
-    if let Some((policy, entries)) = bytes.split_first_chunk::<2>() {
+    if let Some((offset, entries)) = bytes.split_first_chunk::<2>() {
+        let builtin = [(usize::from(u16::from_be_bytes(*offset)), "OUTPUT"), (0, "FORWARD")];
         for family in Family::ALL {
-            let _ = iptables_legacy::drops_pod_traffic(
-                entries,
-                (0, usize::from(u16::from_be_bytes(*policy))),
-                family,
-            );
-            let _ = iptables_legacy::chain_mentions(entries, family, "WEAVE", &ranges);
+            let table = LegacyTable::new(family, entries.to_vec(), &builtin);
+            let _ = table.has_policy_drop("FORWARD");
+            let _ = iptables_legacy::connects_pods(&table, ranges.clone());
         }
     }
 }

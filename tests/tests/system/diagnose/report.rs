@@ -65,7 +65,7 @@ fn archive_covers_all_nodes_omits_secrets_and_can_redact_names() -> Result {
         ("nodes/n2/kernel/neighbours.txt", "nud PERMANENT"),
         ("nodes/n2/kernel/nftables-weft.txt", "inet weft-policy forward: hook forward"),
         ("nodes/n2/kernel/nftables-sets.txt", &format!("@ingress4: {address} : ")),
-        ("nodes/n2/kernel/nftables-others.txt", "[counter 0 packets] [accept] comment payroll/web"),
+        ("nodes/n2/kernel/nftables-others.txt", "counter packets 0 accept comment \"payroll/web\""),
         ("nodes/n2/kernel/parameters.txt", "net/ipv4/conf/weft-vx/forwarding = 1"),
         ("nodes/n2/kernel/counters.txt", "InReceives"),
     ] {

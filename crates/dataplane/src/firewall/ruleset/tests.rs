@@ -5,11 +5,11 @@ use weft_proto::id::NodeId;
 
 use super::super::transaction;
 use super::*;
-use crate::foreign::forward_chains::expressions;
 use crate::tests::ns::{pod, web_port};
-use weft_netlink::codec::{attr, be32};
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::NFT_CMP_NEQ;
 use weft_nftables::fib::PRETENDED;
+use weft_nftables::read::expression::{Expression, Field, parse_expressions};
 use weft_testkit::Ns;
 
 fn rules(host_ports: bool, encryption: EncryptionMode) -> Ruleset {
@@ -65,16 +65,15 @@ fn only_required_base_chains_exist() {
 /// Returns true if the rule's first comparison rejects most packets and the kernel evaluates
 /// everything up to it inline (`expr.rs` lists what needs a function call).
 fn is_cheap(rule: &[u8]) -> bool {
-    let all: Vec<_> = expressions(rule).collect();
-    let first = all.iter().position(|(name, _)| name == "cmp").unwrap();
-    all[..=first].iter().all(|(name, data)| {
-        let number = |kind| attr(data, kind).and_then(be32).unwrap();
-        match name.as_str() {
-            "payload" => [1, 2, 4].contains(&number(4)) && number(3) % number(4) == 0,
-            "bitwise" => number(3) == 4,
-            "cmp" => number(2) <= 1,
-            _ => false,
+    let all: Vec<_> = parse_expressions(rule).collect();
+    let first = all.iter().position(|it| matches!(it, Expression::Cmp { .. })).unwrap();
+    all[..=first].iter().all(|expression| match *expression {
+        Expression::Load { field: Field::Payload { offset, len, .. }, .. } => {
+            [1, 2, 4].contains(&len) && offset.is_multiple_of(len)
         }
+        Expression::Bitwise { mask, .. } => mask.len() == 4,
+        Expression::Cmp { op, .. } => op <= NFT_CMP_NEQ,
+        _ => false,
     })
 }
 
