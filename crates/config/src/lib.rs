@@ -212,6 +212,8 @@ pub struct Config {
     pub cni_bin_dir: Option<PathBuf>,
     /// Whether to migrate pods from another CNI plugin.
     pub takeover: Takeover,
+    /// The policies of Calico that may stop applying in a migration from Canal.
+    pub takeover_ignore_policies: Vec<String>,
     /// CNI configuration directory that the runtime uses only while the previous CNI plugin is
     /// enabled.
     pub old_cni_conf_dir: Option<PathBuf>,
@@ -550,6 +552,11 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         cni_conf_dir: r.get("CNI_CONF_DIR", None, optional_dir),
         cni_bin_dir: r.get("CNI_BIN_DIR", None, optional_dir),
         takeover: r.keyword("TAKEOVER", TAKEOVER),
+        takeover_ignore_policies: r.get(
+            "TAKEOVER_IGNORE_POLICIES",
+            Vec::new(),
+            value::calico_policies,
+        ),
         old_cni_conf_dir: r.get("OLD_CNI_CONF_DIR", None, optional_dir),
         old_cni_bin_dir: r.get("OLD_CNI_BIN_DIR", None, optional_dir),
         cni_cache_dir: r.get("CNI_CACHE_DIR", PathBuf::new(), value::absolute_path),

@@ -138,6 +138,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ("CNI_CONF_DIR", &["relative"]),
     ("CNI_BIN_DIR", &["relative"]),
     ("TAKEOVER", &["flannel"]),
+    ("TAKEOVER_IGNORE_POLICIES", &["*", "all"]),
     ("OLD_CNI_CONF_DIR", &["relative"]),
     ("OLD_CNI_BIN_DIR", &["relative"]),
     ("CNI_CACHE_DIR", &["relative"]),

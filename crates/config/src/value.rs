@@ -99,6 +99,18 @@ pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
     list_items(text)?.into_iter().map(parse).collect()
 }
 
+/// Parses a list of Calico's policies, named as in the obstacles to a migration.
+pub(super) fn calico_policies(text: &str) -> Parsed<Vec<String>> {
+    let parse = |name: &str| {
+        if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c)) {
+            Ok(name.to_owned())
+        } else {
+            Err(format!("`{}` is not a policy name", escape_excerpt(name)))
+        }
+    };
+    list_items(text)?.into_iter().map(parse).collect()
+}
+
 /// Parses a list of Kubernetes namespace names.
 pub(super) fn namespaces(text: &str) -> Parsed<Vec<String>> {
     list_items(text)?.into_iter().map(listed_namespace).collect()

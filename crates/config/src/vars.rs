@@ -478,6 +478,11 @@ pub const VARS: &[Var] = &[
             "`wait` waits for `agent takeover`. `on`, `undo` and `finish` perform that step \
              without the command.",
         ),
+    Var::new(MIGRATION, "TAKEOVER_IGNORE_POLICIES", "", "policy names, separated by commas")
+        .words(OFF)
+        .example("default.deny-egress,shop/default.web")
+        .help("the policies of Calico's own kinds that may stop applying in a migration from Canal")
+        .details("`agent takeover --check` prints their names."),
     Var::new(MIGRATION, "OLD_CNI_CONF_DIR", "", DIR)
         .example("/var/lib/rancher/k3s/agent/etc/cni/net.d")
         .help(

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use ipnet::IpNet;
 use weft_config::Config;
-use weft_dataplane::takeover::{device_names, has_ipsec_for};
+use weft_dataplane::takeover::{device_names, has_ipsec_for, read_calico_policies};
 
 use crate::kind::NetworkKind;
 use crate::plan::{Plan, REPLACE_HINT};
@@ -44,8 +44,27 @@ pub(crate) fn examine(kind: NetworkKind, config: &Config, plan: &mut Plan) -> Re
                 .to_owned(),
         );
     }
+    if kind == NetworkKind::Canal {
+        examine_calico_policies(config, plan)?;
+    }
     let used: Vec<IpAddr> = plan.pods.iter().flat_map(|pod| pod.alias.addresses.clone()).collect();
     plan.parts = parts(&plan.gateways, &used, &config.ranges);
+    Ok(())
+}
+
+/// Adds an obstacle for each of Calico's own policies, or a note if the operator has acknowledged it.
+fn examine_calico_policies(config: &Config, plan: &mut Plan) -> Result<()> {
+    for name in read_calico_policies()? {
+        let effect = format!("weft does not enforce Calico's policy {name}");
+        if config.takeover_ignore_policies.contains(&name) {
+            plan.notes.push(effect);
+        } else {
+            plan.obstacles.push(format!(
+                "{effect}: rewrite it as a NetworkPolicy or ClusterNetworkPolicy if you need it, \
+                 and then add {name} to TAKEOVER_IGNORE_POLICIES"
+            ));
+        }
+    }
     Ok(())
 }
 

@@ -103,6 +103,37 @@ fn canal_is_not_taken_over_while_calico_node_runs() -> Result<()> {
 }
 
 #[test]
+fn each_calico_policy_in_iptables_nft_or_iptables_legacy_must_be_acknowledged() -> Result<()> {
+    let (mut cluster, _old) = unmigrated_node(PreviousCni::Canal)?;
+    for (variant, chain, comment) in [
+        ("nft", "cali-pi-_a", "Policy shop/knp.default.web ingress"),
+        ("nft", "cali-pi-_b", "KubernetesNetworkPolicy shop/db ingress"),
+        ("nft", "cali-pri-_c", "Profile kns.shop ingress"),
+        ("nft", "cali-pi-_d", "Policy shop/default.web ingress"),
+        ("nft", "cali-po-_d", "Policy shop/default.web egress"),
+        ("legacy", "cali-po-_e", "GlobalNetworkPolicy lockdown egress"),
+        ("nft", "cali-pi-_f", "unnamed"),
+    ] {
+        let tool = format!("iptables-{variant} -w");
+        let script = format!(
+            "{tool} -N {chain} && {tool} -A FORWARD -j {chain} && \
+             {tool} -A {chain} -m comment --comment cali:hash -m comment --comment '{comment}'"
+        );
+        cluster.node(1).exec(&["sh", "-c", &script])?;
+    }
+    let names = ["GlobalNetworkPolicy/lockdown", "_f", "shop/default.web"];
+    for (index, name) in names.iter().enumerate() {
+        let output = obstacles(cluster.node(1))?;
+        ensure!(output.lines().count() == names.len() - index, "{output}");
+        ensure!(output.contains(&format!("add {name} to TAKEOVER_IGNORE_POLICIES")), "{output}");
+        set_env(&mut cluster, "TAKEOVER_IGNORE_POLICIES", &names[..=index].join(","));
+    }
+    assert_eq!(obstacles(cluster.node(1))?, "");
+    ensure!(notes(cluster.node(1))?.contains("Calico's policy shop/default.web"));
+    Ok(())
+}
+
+#[test]
 fn traffic_that_flannel_encrypts_is_not_sent_in_the_clear() -> Result<()> {
     let (cluster, _old) = unmigrated_node(PreviousCni::Flannel)?;
     let node = cluster.node(1);

@@ -14,6 +14,7 @@
 
 mod bridge_ports;
 mod cached_macs;
+mod calico_policies;
 mod flannel_canary;
 mod foreign_routes;
 mod interfaces;
@@ -54,6 +55,7 @@ pub use bridge_ports::{BridgePorts, PortSettings, read_bridge_ports};
 pub use cached_macs::missing_kernel_option;
 use cached_macs::{Devices, advertisement_for};
 pub(crate) use cached_macs::{remove_ingress_chains, sync_ingress_chains};
+pub use calico_policies::read_calico_policies;
 pub use flannel_canary::{Canary, plant_canary, remove_canary};
 pub use interfaces::Interfaces;
 pub use pod_macs::read_pod_macs;

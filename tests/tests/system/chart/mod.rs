@@ -273,7 +273,7 @@ fn invalid_values_are_rejected_by_name() -> Result {
 /// YAML reads a bare `on` or `off` as a boolean. Neither may become a value that stops the agent.
 #[test]
 fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
-    const AMBIGUOUS: [&str; 12] = [
+    const AMBIGUOUS: [&str; 13] = [
         "ENCRYPTION",
         "FIXED_ADDRESS_RANGES",
         "METRICS_ADDR",
@@ -283,6 +283,7 @@ fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
         "MULTICAST",
         "POLICY_AUDIT",
         "POLICY_DNS_SERVERS",
+        "TAKEOVER_IGNORE_POLICIES",
         "NO_MASQUERADE_CIDRS",
         "LOAD_BALANCER_RANGE",
         "LOAD_BALANCER_CLASSES",
