@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use weft_lab::netns::Netns;
 use weft_proto::api::Reason;
-use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, stream, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, manifest, stream, wait_until};
 
 const CLUSTER_IP: &str = "10.96.0.10";
 const PORT: u16 = 8080;
@@ -286,6 +286,26 @@ fn pod_traffic_passes_a_forward_chain_with_a_drop_policy() -> Result {
     let (from, to) = (&testbed.pods[0], testbed.pods[2].address());
     from.wait_ping(to, WAIT_TIMEOUT)?;
     Ok(())
+}
+
+#[test]
+fn the_manuals_table_blocks_only_direct_access_to_pods() -> Result {
+    let page = manifest::read("docs/ports.md")?;
+    let table = page
+        .split("```")
+        .find_map(|block| block.strip_prefix("text\n").filter(|it| it.contains("pod-ingress")));
+    let table = table.context("the manual has no such table")?;
+    let testbed = Testbed::new(Cluster::builder().nodes(2).start()?)?;
+    let server = SocketAddr::new(testbed.pods[1].address(), PORT);
+    testbed.outside.ip(&format!("route add {} via {}\n", server.ip(), testbed.node(1).1))?;
+    testbed.cluster.node(1).exec(&["iptables-nft", "-P", "FORWARD", "DROP"])?;
+    assert_source("outside to pod", &testbed.outside, server, Some(OUTSIDE_IP.parse()?))?;
+    for node in testbed.cluster.nodes() {
+        node.exec(&["nft", table])?;
+    }
+    ensure!(observed_source(&testbed.outside, server).is_err(), "the pod is still reachable");
+    testbed.verify_service_paths()?;
+    testbed.verify_node_pod_paths()
 }
 
 #[test]
