@@ -7,6 +7,8 @@
 #                                 ARGS="faults:: chaos::" selects tests by name
 #   make smoke                    send real packets through every feature, on the lab's build
 #   make test-quick ARGS=policy::   run system tests on an unoptimized, incremental build
+#   make stress [ARGS=policy::]   provoke flaky system tests with new seeds, few ephemeral ports and CPU
+#                                 load; options: ROUNDS, PORTS, LOAD, THREADS
 #   make test-engines             all tests with Docker, podman and Nomad, on Docker 20.10, 26 and the
 #                                 newest version; DOCKER=trixie: only on that Debian suite's version
 #   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run;
@@ -139,6 +141,10 @@ ENGINES_IF_NEEDED := $(if $(findstring docker,$(or $(ARGS),docker)),\
     ! bash tests/engines/install --check 2>/dev/null || bash tests/engines/install,:)
 
 # Test filters go after the `--`, because cargo accepts only one before it.
+# The seeds are fixed, so that a commit's result does not depend on chance. `make stress` varies them.
+test: export WEFT_SEED ?= 1
+test: export FUZZ_SEED ?= $(WEFT_SEED)
+test: export PROPTEST_RNG_SEED ?= $(WEFT_SEED)
 test:
 	@bash tests/setup.sh test
 	@$(ENGINES_IF_NEEDED)
@@ -152,6 +158,7 @@ test:
 # Builds only what the system tests run. The benchmarks and unit tests would be rebuilt after almost
 # every edit.
 test-quick: QUICK := --config .cargo/quick.toml --release --locked --workspace
+test-quick: export WEFT_SEED ?= 1
 test-quick: export WEFT_BIN_DIR := $(CURDIR)/target/quick
 test-quick:
 	@bash tests/setup.sh test
@@ -173,6 +180,13 @@ test-engines:
 	    WEFT_DOCKER=$$suite bash tests/run.sh '$(CARGO_TEST) --test system' \
 	        $(or $(ARGS),docker::) --include-ignored || failed+=" $$suite"; \
 	done; [ -z "$$failed" ] || { echo "failed with Docker from$$failed" >&2; exit 1; }
+
+.PHONY: stress
+stress:
+	@bash tests/setup.sh test
+	@$(ENGINES_IF_NEEDED)
+	@$(MAKE) --no-print-directory build-tests
+	@skip=$$(bash tests/unsupported) && bash tests/stress $(CARGO_TEST) --test system -- $(ARGS) $$skip
 
 .PHONY: reference
 reference:

@@ -15,6 +15,7 @@ use crate::apiserver::{ApiServer, objects};
 use crate::conditions::CONDITION_TIMEOUT;
 use crate::node::Node;
 use crate::pod::{Pod, wait_all_reach};
+use crate::source_ports::limit_ephemeral_ports;
 use crate::{WAIT_TIMEOUT, binaries, manifest, wait_until};
 
 /// Default cluster key of test clusters.
@@ -295,6 +296,7 @@ impl Builder {
         // From here on, dropping the cluster removes everything created so far.
         let mut cluster = Cluster { nodes: Vec::new(), api: None, entry, plan };
         netns::build(&cluster.plan)?;
+        limit_ephemeral_ports(&cluster.underlay())?;
         let kubeconfig = cluster.entry.directory.join("kubeconfig");
         if self.kubernetes {
             let api = start_api_server(&cluster.plan)?;

@@ -38,6 +38,7 @@ pub mod sctp;
 pub mod seeded_rng;
 pub mod services;
 pub mod sites;
+pub mod source_ports;
 pub mod stats;
 pub mod stream;
 pub mod stub_scripts;

@@ -17,6 +17,7 @@ use weft_proto::names::VXLAN;
 use weft_proto::names::is_host_ifname;
 
 use crate::pod::Pod;
+use crate::source_ports::limit_ephemeral_ports;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 /// A node: a network namespace and its agent.
@@ -263,7 +264,9 @@ impl Node {
     pub fn sandbox(&self) -> Result<PodPlan> {
         let number = self.pods.fetch_add(1, Ordering::Relaxed) + 1;
         let plan = PodPlan::new(&self.lab, &self.plan.name, &number.to_string());
-        Netns::named(&plan.netns).create()?;
+        let netns = Netns::named(&plan.netns);
+        netns.create()?;
+        limit_ephemeral_ports(&netns)?;
         Ok(plan)
     }
 
