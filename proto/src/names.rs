@@ -70,6 +70,9 @@ pub const POD_GROUP: u32 = 0x7765_6601;
 /// weft's value for `rtm_protocol` and `nda_protocol`. The reconciler uses it to recognize its own
 /// entries.
 pub const RT_PROTOCOL: u8 = 117;
+/// The `suppress_ifgroup` value that identifies weft's routing rules on a node. No device is in this
+/// group, so it has no effect on routing.
+pub const RULE_TAG_GROUP: u32 = 117_117_117;
 /// Routing table with the routes through the WireGuard device.
 pub const ENCRYPTION_TABLE: u32 = 6784;
 /// Priority of the routing rule that sends tunnel packets to [`ENCRYPTION_TABLE`]. If other

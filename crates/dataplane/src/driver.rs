@@ -50,6 +50,7 @@ use reaping::{ReapJob, UnfinishedVeths};
 use weft_host::lock;
 use weft_host::rate_limit::{LogDedup, LogSampler};
 use weft_netlink::events::{Events, Source};
+use weft_netlink::route::node_rules;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread::MAX_DEBOUNCE_DELAY;
 use weft_netlink::{sysctl, thread};
@@ -205,6 +206,9 @@ impl Driver {
             removal: VethRemoval::default(),
         };
         driver.observe(true)?;
+        if let Err(error) = node_rules::upgrade(&mut driver.sockets.kernel.raw) {
+            tracing::warn!(%error, "cannot protect weft's routing rules from systemd-networkd");
+        }
         if driver.config.expects_egress_guard {
             let ObservedRules { table, elements } = &driver.cache.rules;
             driver.target.guard = GuardRules::adopt(table, elements);

@@ -21,6 +21,7 @@ mod error;
 #[doc(hidden)]
 pub mod events;
 pub mod facts;
+mod fallback_routes;
 pub(crate) mod fastpath;
 mod firewall;
 #[doc(hidden)]

@@ -58,6 +58,7 @@ mod multicast;
 mod mutants;
 mod names;
 mod nat;
+mod networkd;
 mod networks;
 mod node_environment;
 mod packages;

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use ipnet::IpNet;
 use nix::libc::{ENOENT, EOPNOTSUPP, ESRCH};
 use weft_netlink::request::Request;
-use weft_netlink::route::{self, Link, Route, RouteSpec, RuleSpec};
+use weft_netlink::route::{self, Link, Route, RouteSpec, RuleSpec, node_rules};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::uapi::*;
 use weft_nftables::layout::signals::FORWARDED_MARK;
@@ -38,19 +38,18 @@ impl OwnRule {
             fwmark: mark,
             dst,
             table,
-            protocol,
+            is_own,
             suppress_prefix_len,
             ..
         } = route::Rule::parse(payload)?;
-        let is_own = protocol == RT_PROTOCOL && (mark.is_some() || TABLES.contains(&table));
+        let is_own = is_own && (mark.is_some() || TABLES.contains(&table));
         Some(Self { family, priority: priority?, mark, dst, table, suppress_prefix_len })
             .filter(|_| is_own)
     }
 
     fn request(self, kind: u16) -> Request {
         let Self { family, priority, mark, dst, table, suppress_prefix_len } = self;
-        RuleSpec { family, priority, table, src: None, dst }
-            .request(kind)
+        node_rules::request(kind, RuleSpec { family, priority, table, src: None, dst })
             .attr(FRA_FWMARK, mark)
             .attr(FRA_SUPPRESS_PREFIXLEN, suppress_prefix_len)
     }
@@ -134,6 +133,7 @@ fn sync_routes(socket: &mut NetlinkSocket, plan: &RoutingPlan) -> Result<(), Net
 }
 
 fn sync_rules(socket: &mut NetlinkSocket, plan: &RoutingPlan) -> Result<(), NetlinkError> {
+    node_rules::upgrade(socket)?;
     let found = socket.query(&route::dump(RTM_GETRULE, None), OwnRule::parse);
     let (found, wanted) =
         (BTreeSet::from_iter(ignore_errnos(found, &[EOPNOTSUPP])?), plan_rules(plan));

@@ -9,9 +9,14 @@ use crate::apply::{Indexes, OpError, apply};
 use crate::lwtunnel;
 use crate::model::Op;
 use crate::plan::Plan;
-use crate::{hints, takeover, tunnels};
+use crate::{fallback_routes, hints, takeover, tunnels};
 
 impl Driver {
+    pub(super) fn sync_fallback_routes(&mut self, done: &[Op]) {
+        let ranges = &self.target.desired.ranges;
+        fallback_routes::sync(&mut self.sockets.kernel.raw, ranges, &self.cache.observed, done);
+    }
+
     /// Executes `plan` and returns the operations that changed something.
     pub(super) fn execute(&mut self, plan: &Plan) -> Vec<Op> {
         if plan.ops.is_empty() {
@@ -45,6 +50,9 @@ impl Driver {
         }
         for (name, link) in &mut observed.links {
             link.index = indexes.get(name).copied().unwrap_or(link.index);
+        }
+        if done.iter().any(|op| op.host_veth().is_none()) {
+            self.sync_fallback_routes(&done);
         }
         // A pod's veth was deleted since the last reconcile, as happens when an ADD follows a DEL.
         // That is not an error and only requires another reconcile.

@@ -1,6 +1,5 @@
 //! Kernel notifications about routing rules, weft's encryption routing table, and WireGuard-like
-//! devices. systemd-networkd deletes foreign rules whenever it starts or reloads its configuration.
-//! Until the rules are restored, tunnel packets are sent unencrypted or dropped.
+//! devices. While a rule is missing, tunnel packets are sent unencrypted or dropped.
 //!
 //! There are no notifications about WireGuard's own settings.
 

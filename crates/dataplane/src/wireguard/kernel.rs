@@ -15,7 +15,7 @@ use super::model::{Device, Observed, Op, OpGroup, RP_FILTER_ALL, Rule, disable_i
 use crate::model::LinkKind;
 use crate::wireguard::device::{MAX_PEERS_PER_MESSAGE, WireGuard};
 use weft_netlink::request::Request;
-use weft_netlink::route::{self, Address, Route, RouteSpec, RuleSpec};
+use weft_netlink::route::{self, Address, Route, RouteSpec, RuleSpec, node_rules};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::sysctl;
 
@@ -108,6 +108,11 @@ impl Kernel {
     /// operation, because packets would be lost with a missing or half-configured device.
     pub(crate) fn apply(&mut self, ops: &[Op]) -> Vec<OpError> {
         let mut errors = Vec::new();
+        if let Some(op) = ops.iter().find(|op| matches!(op, Op::DelRule(_)))
+            && let Err(why) = node_rules::upgrade(&mut self.route)
+        {
+            errors.push(OpError { op: op.clone(), why });
+        }
         for group in ops.chunk_by(|one, next| one.group() == next.group()) {
             match group.first().map(Op::group) {
                 Some(OpGroup::Peers) => {
@@ -196,7 +201,8 @@ fn build_request(op: &Op, index: u32) -> Option<Request> {
 }
 
 fn rule_request(kind: u16, Rule { family, priority, table, port }: Rule) -> Request {
-    let request = RuleSpec { family, priority, table, src: None, dst: None }.request(kind);
+    let request =
+        node_rules::request(kind, RuleSpec { family, priority, table, src: None, dst: None });
     if port == 0 {
         return request;
     }
@@ -213,7 +219,7 @@ fn own_rule(rule: &route::Rule) -> Option<Rule> {
         && rule.iif.as_deref() == Some("lo")
         && rule.ip_proto == Some(IPPROTO_UDP);
     let ports = rule.dports.filter(|(first, last)| is_standard && first == last);
-    let is_own = rule.protocol == RT_PROTOCOL && rule.table != RT_TABLE_MAIN;
+    let is_own = rule.is_own && rule.table != RT_TABLE_MAIN;
     (is_own && rule.fwmark.is_none() && rule.dst.is_none()).then(|| Rule {
         family: rule.family,
         priority: rule.priority.unwrap_or(0),
@@ -248,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_owned_by_protocol_and_validated_by_selectors() {
+    fn rules_are_owned_by_tag_and_validated_by_selectors() {
         let found = |rule: Rule, change: fn(&mut Vec<u8>)| {
             let mut payload = rule_request(RTM_NEWRULE, rule).payload().to_vec();
             change(&mut payload);
@@ -310,6 +316,8 @@ mod tests {
         }
         // A rule that is added without a priority comes before weft's.
         node.sh("ip rule add to 192.0.2.0/24 table main");
+        // An earlier release has added its own rule after a rollback.
+        node.sh("ip rule add priority 116 iif lo ipproto udp dport 6784 lookup 6784 proto 117");
         node.run(|| {
             let found = kernel.observe().unwrap();
             let first = [(Family::V4, ENCRYPTION_RULE_PRIORITY - 1), (Family::V6, 32_766)];

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_proto::Family;
-use weft_proto::names::RT_PROTOCOL;
+use weft_proto::names::{RT_PROTOCOL, RULE_TAG_GROUP};
 
 use crate::codec::{Writer, attr, attr_u32, attrs, be16, be64, ip, text, u16_at, u32_at};
 use crate::request::Request;
@@ -255,6 +255,8 @@ pub struct Rule {
     pub table: u32,
     /// The `RTPROT_*` number of the software that added the rule.
     pub protocol: u8,
+    /// True if the rule has weft's protocol number or weft's [`RULE_TAG_GROUP`].
+    pub is_own: bool,
     /// True if the rule matches everything except what it selects.
     pub inverted: bool,
     /// Source selector.
@@ -292,6 +294,8 @@ impl Rule {
             action,
             table: attr_u32(body, FRA_TABLE).unwrap_or(table.into()),
             protocol: byte(FRA_PROTOCOL).unwrap_or(RTPROT_UNSPEC),
+            is_own: byte(FRA_PROTOCOL) == Some(RT_PROTOCOL)
+                || attr_u32(body, FRA_SUPPRESS_IFGROUP) == Some(RULE_TAG_GROUP),
             inverted: u32_at(payload, 8)? & FIB_RULE_INVERT != 0,
             src: net(FRA_SRC, src_len),
             dst: net(FRA_DST, dst_len),
@@ -323,15 +327,18 @@ pub struct RuleSpec {
 }
 
 impl RuleSpec {
-    /// Starts an `RTM_NEWRULE` or `RTM_DELRULE` request, to which more selectors can be appended.
+    /// Starts an `RTM_NEWRULE` or `RTM_DELRULE` request for a rule in a pod's namespace.
     pub fn request(self, kind: u16) -> Request {
+        self.request_without_owner(kind).attr(FRA_PROTOCOL, RT_PROTOCOL)
+    }
+
+    pub(super) fn request_without_owner(self, kind: u16) -> Request {
         let [src_len, dst_len] = [self.src, self.dst].map(|it| it.map_or(0, |it| it.prefix_len()));
         let header = [self.family.af_number(), dst_len, src_len, 0, 0, 0, 0, FR_ACT_TO_TBL];
         let rule = Request::new(kind, |w| w.raw(&header))
             .with(|w| w.words(&[0]))
             .attr(FRA_PRIORITY, self.priority)
             .attr(FRA_TABLE, self.table)
-            .attr(FRA_PROTOCOL, RT_PROTOCOL)
             .attr(FRA_SRC, self.src.map(|net| net.network()))
             .attr(FRA_DST, self.dst.map(|net| net.network()));
         if kind == RTM_NEWRULE { rule.create() } else { rule }

@@ -7,6 +7,7 @@
 mod fib;
 mod link;
 mod neighbor;
+pub mod node_rules;
 mod tc;
 
 use weft_proto::Family;

@@ -227,7 +227,7 @@ fn a_missing_gateway_is_reported_until_the_pool_names_one() -> Result {
     let message = wait_condition(lab.node(2), &Reason::EgressGatewayMissing)?.message;
     ensure!(message.contains("belongs on eth0"), "{message}");
     put_pool(&OUTSIDE_IP.0)?;
-    // systemd-networkd removes other software's routing rules when it restarts.
+    // The agent restores the rules and routes that another program removes.
     for damage in ["link set lo up", "rule del priority 119\nroute del default table 6786"] {
         lab.node(2).netns().ip(damage)?;
         for pod in &lab.pods {

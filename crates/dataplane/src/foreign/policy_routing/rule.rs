@@ -5,9 +5,9 @@ use std::fmt::{Display, Formatter};
 use ipnet::IpNet;
 use nix::libc::{EEXIST, ENOENT};
 use weft_proto::Family;
-use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL};
+use weft_proto::names::ENCRYPTION_TABLE;
 
-use weft_netlink::route::{self, RuleSpec};
+use weft_netlink::route::{self, RuleSpec, node_rules};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::uapi::*;
 
@@ -27,7 +27,7 @@ pub struct Rule {
     pub(crate) special: bool,
     /// The table to look up, or `None` if the rule rejects packets.
     pub(crate) table: Option<u32>,
-    /// Whether the rule has weft's protocol number.
+    /// Whether weft has added the rule.
     pub(crate) ours: bool,
 }
 
@@ -64,7 +64,7 @@ impl Rule {
             iif: rule.iif.filter(|_| !inverted),
             special: !decides || rule.l3mdev || marked && !inverted,
             table: (action == FR_ACT_TO_TBL).then_some(rule.table),
-            ours: rule.protocol == RT_PROTOCOL,
+            ours: rule.is_own,
         })
     }
 
@@ -99,9 +99,10 @@ pub(crate) fn read(kernel: &mut NetlinkSocket, family: Family) -> Result<Vec<Rul
 
 /// Adds one of weft's rules. Succeeds if it already exists.
 pub(crate) fn add(kernel: &mut NetlinkSocket, own: WeftRule) -> Result<(), NetlinkError> {
-    ignore_errnos(kernel.run(&own.spec().request(RTM_NEWRULE)), &[EEXIST])
+    ignore_errnos(kernel.run(&node_rules::request(RTM_NEWRULE, own.spec())), &[EEXIST])
 }
 
 pub(crate) fn remove(kernel: &mut NetlinkSocket, own: WeftRule) -> Result<(), NetlinkError> {
-    ignore_errnos(kernel.run(&own.spec().request(RTM_DELRULE)), &[ENOENT])
+    node_rules::upgrade(kernel)?;
+    ignore_errnos(kernel.run(&node_rules::request(RTM_DELRULE, own.spec())), &[ENOENT])
 }

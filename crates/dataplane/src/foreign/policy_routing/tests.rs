@@ -113,16 +113,20 @@ fn a_node_replies_to_its_pods_despite_a_per_address_table() {
     let (ns, handle, [pod, other]) = with_pods("clouds");
     let reaches = |from: &Ns, to: &str| from.try_sh(&format!("ping -q -c1 -W1 {to}")).0;
     assert!(reaches(&pod, "192.0.2.50"));
-    assert!(!rules(&ns).contains("proto 117"), "{}", rules(&ns));
+    assert!(!rules(&ns).contains("suppress_ifgroup 117117117"), "{}", rules(&ns));
     ns.sh("ip route add default via 192.0.2.254 dev eth0 table 10001 &&
            ip rule add from 192.0.2.50 lookup 10001 priority 10001");
     eventually("an answer from the second address", || reaches(&pod, "192.0.2.50"));
-    assert!(rules(&ns).contains("10000:\tfrom all to 10.32.0.0/12 lookup main proto 117"));
+    assert!(
+        rules(&ns)
+            .contains("10000:\tfrom all to 10.32.0.0/12 lookup main suppress_ifgroup 117117117")
+    );
     // A similar rule for pod sources, to send their egress through another interface.
     ns.sh("ip rule add from 10.32.0.0/12 lookup 10001 priority 9000");
     eventually("an answer from another pod", || reaches(&pod, "10.32.0.3"));
-    eventually("one rule, before both", || rules(&ns).matches("proto 117").count() == 1);
-    // systemd-networkd deletes rules that it does not know in the same way.
+    eventually("one rule, before both", || {
+        rules(&ns).matches("suppress_ifgroup 117117117").count() == 1
+    });
     let repairs = handle.status().repairs;
     ns.sh("ip rule del to 10.32.0.0/12 lookup main");
     eventually("the rule is restored", || {
@@ -138,7 +142,9 @@ fn a_node_replies_to_its_pods_despite_a_per_address_table() {
     eventually("a reconciliation", || handle.status().in_sync);
     assert_eq!(rules(&ns), before);
     ns.sh("ip rule del priority 9000 && ip rule del priority 10001");
-    eventually("the unneeded rule is removed", || !rules(&ns).contains("proto 117"));
+    eventually("the unneeded rule is removed", || {
+        !rules(&ns).contains("suppress_ifgroup 117117117")
+    });
 }
 
 #[test]
@@ -150,7 +156,11 @@ fn a_node_replies_to_its_pods_despite_a_per_address_ipv6_table() {
            ip -6 rule add from 2001:db8::1 lookup 101");
     let reaches = || pod.try_sh("ping -q -c1 -W1 2001:db8::1").0;
     eventually("an answer", reaches);
-    assert!(rules(&ns).contains("to fd00:32::/64 lookup main proto 117"), "{}", rules(&ns));
+    assert!(
+        rules(&ns).contains("to fd00:32::/64 lookup main suppress_ifgroup 117117117"),
+        "{}",
+        rules(&ns)
+    );
 }
 
 /// Mimics a VPN client with a kill switch.
@@ -176,7 +186,7 @@ fn a_foreign_route_to_the_whole_pod_cidr_is_overridden() {
     assert!(rules(&ns).contains("5269:\tfrom all to 10.32.0.0/12 lookup main"), "{}", rules(&ns));
     drop(handle);
     ns.run(|| cleanup().unwrap());
-    assert!(!rules(&ns).contains("proto 117"), "{}", rules(&ns));
+    assert!(!rules(&ns).contains("suppress_ifgroup 117117117"), "{}", rules(&ns));
 }
 
 /// Mimics a service mesh that intercepted pod traffic.
@@ -194,7 +204,7 @@ fn a_more_specific_foreign_route_is_reported_but_not_overridden() {
         condition.message.contains("leave through far") && condition.message.contains("table 100"),
         "{condition:?}"
     );
-    assert!(!rules(&ns).contains("proto 117"), "{}", rules(&ns));
+    assert!(!rules(&ns).contains("suppress_ifgroup 117117117"), "{}", rules(&ns));
     let (_, command) = condition.hint.rsplit_once("precedence: ").unwrap();
     ns.sh(command.trim_matches('`'));
     eventually("the condition is cleared", || found().is_none());
