@@ -39,6 +39,7 @@ use super::lwtunnel;
 use super::model::Observed;
 use super::netlink::Kernel;
 use super::plan::{Plan, plan, plan_pods};
+use super::ruleset_flush::LastFlush;
 use super::shared::{Applied, Command, Inbox, Shared, WiredPod};
 use super::{DataplaneConfig, conntrack, hints, observe};
 use crate::firewall::egress_guard::{GuardRules, is_guard_element};
@@ -125,6 +126,7 @@ pub(crate) struct Diagnostics {
     pub(crate) failure_log: LogDedup,
     pub(crate) repair_log: LogSampler,
     pub(crate) conflicts: RepairConflicts,
+    pub(crate) last_flush: LastFlush,
 }
 
 /// Scheduling state for reconciles and sysctl checks.
@@ -310,6 +312,7 @@ impl Driver {
         let mut any_nft_event = false;
         let is_relevant = |kind, payload: &[u8]| {
             any_nft_event = true;
+            self.diagnostics.last_flush.record_event(kind, payload);
             is_relevant_nft_event(kind, payload)
         };
         let nft = nft && self.sockets.nft_events.drain(&own_ports, is_relevant);

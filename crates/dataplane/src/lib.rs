@@ -41,6 +41,7 @@ pub mod plan;
 mod reaper;
 mod repair_conflicts;
 mod rp_filter_check;
+mod ruleset_flush;
 mod shared;
 pub mod source_address;
 pub mod survey;

@@ -91,7 +91,7 @@ impl Events {
     }
 
     /// Reads all pending notifications, and returns whether a relevant change may have happened.
-    /// `is_relevant` judges a message by its type and payload. Changes made through `own_ports`,
+    /// `is_relevant` judges every message by its type and payload. Changes made through `own_ports`,
     /// the port IDs of weft's own request sockets, are ignored.
     pub fn drain(
         &mut self,
@@ -112,9 +112,11 @@ impl Events {
                 }
                 Err(_) => return true,
             }
-            relevant |= messages(&self.buf)
-                .filter(|message| message.port == 0 || !own_ports.contains(&message.port))
-                .any(|message| is_relevant(message.kind, message.payload));
+            for message in messages(&self.buf) {
+                if message.port == 0 || !own_ports.contains(&message.port) {
+                    relevant |= is_relevant(message.kind, message.payload);
+                }
+            }
         }
     }
 }

@@ -165,6 +165,7 @@ reasons! {
         PortTaken,
         RangeIgnored,
         RangeOverlap,
+        RulesetFlushed,
         RunDirUnwritable,
         ServiceFamily,
         ServiceHandover,

@@ -3,6 +3,8 @@
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
+use weft_proto::api::{Health, Reason};
+use weft_tests::conditions::{find_condition, wait_condition};
 use weft_tests::{Cluster, Result, WAIT_TIMEOUT, audit, wait_until};
 
 /// iproute2 cannot flush routes that use nexthop objects (the kernel rejects its request halfway),
@@ -83,5 +85,23 @@ fn deleted_objects_are_restored() -> Result {
         println!("{what}: traffic restored after {traffic:.1} ms, all state after {all:.1} ms");
     }
     ensure!(node.agent()?.pid() == pid, "the agent must not have restarted");
+    Ok(())
+}
+
+#[test]
+fn a_flush_of_the_ruleset_is_reported_but_a_reload_of_the_hosts_table_is_not() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let node = cluster.node(1);
+    let reload = "table inet filter; delete table inet filter; add table inet filter";
+    node.exec(&["nft", reload])?;
+    // The repair of a later change shows that the agent has seen the reload.
+    node.exec(&["nft", "add chain inet weft stray"])?;
+    wait_until("a repair", WAIT_TIMEOUT, || {
+        Ok(node.status()?.dataplane.last_repair.is_some_and(|it| it.contains("nftables")))
+    })?;
+    assert_eq!(find_condition(&node.status()?, &Reason::RulesetFlushed), None);
+
+    node.exec(&["nft", "flush ruleset; add table inet filter"])?;
+    assert_eq!(wait_condition(node, &Reason::RulesetFlushed)?.health, Health::Ok);
     Ok(())
 }

@@ -81,6 +81,8 @@ impl Driver {
             .insert("tracked", conntrack_usage::condition().into_iter().collect());
         let conflict = self.diagnostics.conflicts.condition(Instant::now());
         self.diagnostics.conditions.insert("fight", conflict.into_iter().collect());
+        let flush = self.diagnostics.last_flush.condition(Instant::now());
+        self.diagnostics.conditions.insert("flush", flush.into_iter().collect());
         self.publish_report(no_changes);
         repaired.map(|_| true)
     }

@@ -337,7 +337,9 @@ fn kernel_error_is_reported_until_it_clears() {
     });
     assert!(!handle.status().in_sync);
     drop(owner);
-    eventually("recovery", || handle.status().in_sync && handle.conditions().is_empty());
+    // Only the note remains that `lock_table` has deleted the table.
+    let reasons = || Vec::from_iter(handle.conditions().into_iter().map(|c| c.reason));
+    eventually("recovery", || handle.status().in_sync && reasons() == [Reason::RulesetFlushed]);
     assert_eq!(handle.status().errors, Vec::<String>::new());
 }
 
