@@ -1,12 +1,53 @@
 //! Controls the source ports of the tests' clients.
+//!
+//! The kernel picks a UDP socket's port at random, including ports that were in use a moment ago. The
+//! new flow then inherits the old one's conntrack entry, with its NAT and its policy verdict. TCP does
+//! not have this problem, because conntrack replaces a closed connection's entry.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, UdpSocket};
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Mutex;
 
 use anyhow::{Result, ensure};
+use weft_host::lock;
 use weft_lab::netns::Netns;
 
 use crate::env;
 
 /// The start of the kernel's default `ip_local_port_range`.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+
+/// The ports of [`bind_udp`]. They are above those that tests choose, and inside the default
+/// ephemeral range, by which `FAST_PATH=first-packet` recognizes a UDP client.
+const UDP_PORTS: Range<u16> = 50_000..61_000;
+/// Distance between the first ports of two namespaces, because a pod may inherit another's address.
+const NAMESPACE_STRIDE: usize = 1009;
+
+/// The position in [`UDP_PORTS`] of each network namespace, by inode number.
+static POSITIONS: Mutex<BTreeMap<u64, usize>> = Mutex::new(BTreeMap::new());
+
+/// Opens a client's UDP socket on the least recently used port of the calling thread's namespace.
+pub fn bind_udp(address: IpAddr) -> io::Result<UdpSocket> {
+    let namespace = std::fs::metadata("/proc/thread-self/ns/net")?.ino();
+    for _ in UDP_PORTS {
+        match UdpSocket::bind((address, next_port(namespace))) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {}
+            result => return result,
+        }
+    }
+    Err(ErrorKind::AddrInUse.into())
+}
+
+fn next_port(namespace: u64) -> u16 {
+    let mut positions = lock(&POSITIONS);
+    let first = positions.len() * NAMESPACE_STRIDE;
+    let position = positions.entry(namespace).or_insert(first);
+    *position = (*position + 1) % UDP_PORTS.len();
+    UDP_PORTS.start + *position as u16
+}
 
 /// Shrinks the namespace's ephemeral port range to `WEFT_EPHEMERAL_PORTS` ports, if that is set.
 pub(crate) fn limit_ephemeral_ports(netns: &Netns) -> Result<()> {

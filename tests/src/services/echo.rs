@@ -10,6 +10,8 @@ use tokio::runtime::Runtime;
 use weft_lab::netns::Netns;
 use weft_proto::Family;
 
+use crate::source_ports::bind_udp;
+
 /// The port on which an [`EchoServer`] listens.
 pub const ECHO_PORT: u16 = 7070;
 
@@ -95,12 +97,16 @@ impl Connection {
             stream.set_read_timeout(Some(timeout))?;
             return Ok(Self::Tcp(stream));
         }
-        Self::open_udp(0, to, timeout)
+        Self::connect_udp(bind_udp(Family::of(to.ip()).unspecified())?, to, timeout)
     }
 
     /// Like [`Self::open`], for UDP with a chosen source port.
     pub fn open_udp(source_port: u16, to: SocketAddr, timeout: Duration) -> io::Result<Self> {
         let socket = UdpSocket::bind((Family::of(to.ip()).unspecified(), source_port))?;
+        Self::connect_udp(socket, to, timeout)
+    }
+
+    fn connect_udp(socket: UdpSocket, to: SocketAddr, timeout: Duration) -> io::Result<Self> {
         socket.connect(to)?;
         socket.set_read_timeout(Some(timeout))?;
         Ok(Self::Udp(socket))

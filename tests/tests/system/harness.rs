@@ -1,5 +1,6 @@
 //! Self-tests of the harness that all other tests depend on.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use weft_lab::probe;
 use weft_lab::topology::prefix;
 use weft_tests::podman::Podman;
 use weft_tests::reference::Reference;
-use weft_tests::{Cluster, Result};
+use weft_tests::services::echo::{Connection, ECHO_PORT, Transport};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT};
 
 fn reaches(from: &Netns, to: std::net::IpAddr, seconds: u64) -> Result<bool> {
     let deadline = Instant::now() + Duration::from_secs(seconds);
@@ -78,4 +80,19 @@ fn podman_works_with_the_reference_plugin() -> Result {
     let address = podman.address("c1").context("podman reports the plugin's result")?;
     ensure!(podman.exec("c1", &["ip", "addr"])?.contains(&address.to_string()));
     podman.remove("c1")
+}
+
+#[test]
+fn udp_clients_do_not_reuse_source_ports() -> Result {
+    const FLOWS: usize = 2000;
+    let cluster = Cluster::builder().nodes(1).stopped().start()?;
+    let to = (cluster.node(1).plan.address, ECHO_PORT).into();
+    let source_port = |_| match Connection::open(Transport::Udp, to, WAIT_TIMEOUT)? {
+        Connection::Udp(socket) => Ok(socket.local_addr()?.port()),
+        Connection::Tcp(_) => anyhow::bail!("not a UDP socket"),
+    };
+    let ports: Result<BTreeSet<u16>> =
+        cluster.underlay().run(|| (0..FLOWS).map(source_port).collect())?;
+    assert_eq!(ports?.len(), FLOWS);
+    Ok(())
 }

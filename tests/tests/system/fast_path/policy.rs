@@ -15,6 +15,7 @@ use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
 use weft_tests::policy_lab::{LabPod, PolicyLab};
 use weft_tests::services::echo::{ECHO_PORT, EchoServer, Transport};
+use weft_tests::source_ports::bind_udp;
 use weft_tests::stream::SteadyStream;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
@@ -114,7 +115,7 @@ fn a_kept_udp_flow_without_replies_does_not_admit_new_flows() -> Result {
         socket.send_to(b"x", sink.local_addr()?)?;
         Ok(sink.recv(&mut [0]).is_ok())
     };
-    let open = || client_netns.run(|| UdpSocket::bind((client.address, 0)));
+    let open = || client_netns.run(|| bind_udp(client.address));
     let [one_way, answered, late] = [open()??, open()??, open()??];
     ensure!(delivers(&one_way, WAIT_TIMEOUT)? && delivers(&answered, WAIT_TIMEOUT)?);
     let spec = json!({"podSelector": {}, "policyTypes": ["Egress"]});

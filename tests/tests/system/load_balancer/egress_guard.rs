@@ -13,6 +13,7 @@ use weft_tests::apiserver::{Verb, objects};
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
 use weft_tests::services::{service, slice};
+use weft_tests::source_ports::bind_udp;
 use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 use super::egress::{EGRESS_IP, configure, outside_servers, wait_source};
@@ -239,7 +240,7 @@ fn pods_cannot_reach_the_bgp_and_bfd_ports_of_a_router() -> Result {
             source_at(&pod, Transport::Tcp, through_service).map(|_| true)
         })?;
         let open_bfd = |netns: &Netns| -> Result<UdpSocket> {
-            let socket = netns.run(|| UdpSocket::bind((family.unspecified(), 0)))??;
+            let socket = netns.run(|| bind_udp(family.unspecified()))??;
             socket.connect((router.ip(), BFD_PORT))?;
             Ok(socket)
         };

@@ -1,7 +1,7 @@
 //! How packets to a LoadBalancer IP reach the pods.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, TcpListener, TcpStream};
 
 use anyhow::ensure;
 use serde_json::json;
@@ -11,6 +11,7 @@ use weft_tests::apiserver::objects;
 use weft_tests::conditions::wait_healthy;
 use weft_tests::services::echo::{ECHO_PORT, Transport};
 use weft_tests::services::held::HeldConnections;
+use weft_tests::source_ports::bind_udp;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
 use super::environment::{DISTANT_IP, add_host};
@@ -151,7 +152,7 @@ fn large_datagrams_and_icmp_errors_reach_a_pod_on_another_node() -> Result {
     // Like many appliances, this client sets no DF flag and ignores ICMP "fragmentation needed".
     client.exec(&["sysctl", "-w", "net.ipv4.ip_no_pmtu_disc=2"])?;
     for to in both_families(VIP)? {
-        let socket = client.run(|| UdpSocket::bind((Family::of(to.ip()).unspecified(), 0)))??;
+        let socket = client.run(|| bind_udp(Family::of(to.ip()).unspecified()))??;
         socket.set_read_timeout(Some(WAIT_TIMEOUT / 25))?;
         for size in [1, 1472, 9000, 1] {
             wait_until(&format!("a reply to {size} bytes from {to}"), WAIT_TIMEOUT, || {

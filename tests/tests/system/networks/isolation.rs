@@ -8,6 +8,7 @@ use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_proto::names::LEASES_FILE;
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
+use weft_tests::source_ports::bind_udp;
 use weft_tests::stream::SteadyStream;
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
@@ -34,7 +35,7 @@ impl Receiver {
 
     /// Sends a datagram to this socket. Its payload names the sender.
     fn send_from(&self, netns: &Netns, source: IpAddr) -> Result {
-        let socket = netns.run(|| UdpSocket::bind((source, 0)))??;
+        let socket = netns.run(|| bind_udp(source))??;
         socket.send_to(netns.name().as_bytes(), self.0.local_addr()?)?;
         Ok(())
     }
