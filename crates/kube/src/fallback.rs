@@ -20,7 +20,7 @@ use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue, USER_AGENT};
 use hyper::{StatusCode, Uri};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::dns::Name;
-use hyper_util::client::legacy::connect::{Connect, HttpConnector, capture_connection};
+use hyper_util::client::legacy::connect::{Connect, HttpConnector, HttpInfo, capture_connection};
 use hyper_util::rt::TokioIo;
 use kube::client::Body;
 use tokio::net::TcpStream;
@@ -145,11 +145,21 @@ impl EndpointSelector {
     }
 }
 
+/// The best way in which a request has succeeded since the agent started, from worst to best.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reached {
+    #[default]
+    Never,
+    FallbackEndpoint,
+    ConfiguredAddress,
+}
+
 /// Fallback endpoints and outage state for one API server. Clones share their state.
 #[derive(Debug, Clone)]
 pub(crate) struct Connectivity {
     server: String,
     selector: Arc<Mutex<EndpointSelector>>,
+    reached: Arc<Mutex<Reached>>,
     outages: Arc<Outages>,
     resolver: DnsResolver,
 }
@@ -160,6 +170,7 @@ impl Connectivity {
         Self {
             server: server.to_owned(),
             selector: Arc::default(),
+            reached: Arc::default(),
             outages: Arc::default(),
             resolver: DnsResolver::default(),
         }
@@ -208,6 +219,28 @@ impl Connectivity {
     /// address have been failing.
     pub(crate) fn fallback(&self) -> Option<(SocketAddr, Duration)> {
         self.selector().fallback()
+    }
+
+    pub(crate) fn reached(&self) -> Reached {
+        *lock(&self.reached)
+    }
+
+    /// Records that a request has succeeded on a connection to `peer`. The pool may hold
+    /// connections to several addresses, so the active endpoint does not tell which one was used.
+    fn record_success(&self, peer: SocketAddr) {
+        // The kernel connects the unspecified address to the loopback address.
+        let is_peer = |address: &SocketAddr| {
+            address.port() == peer.port()
+                && (address.ip() == peer.ip()
+                    || (address.ip().is_unspecified() && peer.ip().is_loopback()))
+        };
+        let through = if self.configured_addresses().iter().any(is_peer) {
+            Reached::ConfiguredAddress
+        } else {
+            Reached::FallbackEndpoint
+        };
+        let mut reached = lock(&self.reached);
+        *reached = through.max(*reached);
     }
 
     /// Records that a request got no response in time.
@@ -404,7 +437,13 @@ where
                 connectivity.mark_suspect();
                 return embed_retry_after(response).await;
             }
-            Ok(if status.is_success() { filter_json(response) } else { response })
+            if !status.is_success() {
+                return Ok(response);
+            }
+            if let Some(connection) = response.extensions().get::<HttpInfo>() {
+                connectivity.record_success(connection.remote_addr());
+            }
+            Ok(filter_json(response))
         })
     }
 }

@@ -65,7 +65,7 @@ use std::time::{Duration, Instant};
 
 use weft_proto::api::{Condition, KubernetesRequests, KubernetesStatus};
 
-use fallback::Connectivity;
+use fallback::{Connectivity, Reached};
 use request_stats::RequestStats;
 use weft_config::{Config, ServiceProxyMode};
 use weft_host::lock;
@@ -87,6 +87,8 @@ struct Inner {
     kubeconfig: Option<(PathBuf, u64)>,
     namespace: String,
     node: String,
+    /// True if the configured address is the ClusterIP that the kubelet gives to every pod.
+    uses_cluster_ip: bool,
     depends_on_own_proxy: bool,
     stats: Mutex<RequestStats>,
     watches: watch::WatchRegistry,
@@ -100,6 +102,7 @@ impl Kube {
         else {
             return Ok(None);
         };
+        let uses_cluster_ip = config.kubernetes.service_address_in_use().is_some();
         let inner = Inner {
             client,
             server,
@@ -107,8 +110,8 @@ impl Kube {
             kubeconfig: config.kubernetes.kubeconfig.clone().map(|path| (path, hash)),
             namespace: config.kubernetes.namespace.clone(),
             node: config.node_name.clone(),
-            depends_on_own_proxy: config.service_proxy == ServiceProxyMode::On
-                && config.kubernetes.service_address_in_use().is_some(),
+            uses_cluster_ip,
+            depends_on_own_proxy: config.service_proxy == ServiceProxyMode::On && uses_cluster_ip,
             stats: Mutex::new(RequestStats::new(Instant::now())),
             watches: watch::WatchRegistry::default(),
         };
@@ -159,6 +162,16 @@ impl Kube {
     /// Returns true if the API server's address is a Service that this agent itself is to serve.
     pub fn depends_on_own_proxy(&self) -> bool {
         self.inner.depends_on_own_proxy
+    }
+
+    /// Returns true once a request of this run has succeeded through the configured address. If
+    /// that is the default ClusterIP, which needs a service proxy, a fallback endpoint also counts.
+    pub fn has_reached_configured_server(&self) -> bool {
+        match self.inner.connectivity.reached() {
+            Reached::Never => false,
+            Reached::FallbackEndpoint => self.inner.uses_cluster_ip,
+            Reached::ConfiguredAddress => true,
+        }
     }
 
     fn stats(&self) -> std::sync::MutexGuard<'_, RequestStats> {
