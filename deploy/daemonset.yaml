@@ -244,11 +244,13 @@ spec:
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
+                  apiVersion: v1
                   fieldPath: spec.nodeName
             # The namespace of the ConfigMap and Secret `weft`.
             - name: POD_NAMESPACE
               valueFrom:
                 fieldRef:
+                  apiVersion: v1
                   fieldPath: metadata.namespace
             # You can copy the env block of a Weave Net manifest here unchanged: weft accepts its
             # variables, and `agent config --running` shows which have no effect. These are the most

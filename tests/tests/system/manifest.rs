@@ -417,3 +417,15 @@ fn an_env_block_copied_from_a_weave_net_manifest_works() -> Result {
     }
     Ok(())
 }
+
+/// The API server defaults the version, and server-side apply compares a `fieldRef` as a whole.
+#[test]
+fn field_references_do_not_conflict_in_server_side_apply() -> Result {
+    for file in ["deploy/daemonset.yaml", "deploy/cleanup/daemonset.yaml"] {
+        for reference in read(file)?.split("fieldRef:").skip(1) {
+            let has_version = reference.trim_start().starts_with("apiVersion: v1");
+            ensure!(has_version, "{file}: a fieldRef does not start with its apiVersion");
+        }
+    }
+    Ok(())
+}
