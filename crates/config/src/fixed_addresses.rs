@@ -21,7 +21,7 @@ pub struct FixedRange {
 
 impl FixedRange {
     pub(crate) fn parse_list(text: &str) -> Result<Vec<Self>, String> {
-        let items = list_items(text)?;
+        let items = list_items(text);
         if items.len() > MAX_RANGES {
             return Err(format!("it lists {} ranges, and the limit is {MAX_RANGES}", items.len()));
         }

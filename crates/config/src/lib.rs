@@ -8,6 +8,7 @@ mod fixed_addresses;
 pub mod keys;
 mod load_balancer;
 mod log;
+mod misleading;
 mod misspelled;
 mod multicast;
 mod reader;

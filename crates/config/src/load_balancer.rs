@@ -55,7 +55,7 @@ impl LoadBalancerConfig {
 fn parse_ranges(text: &str) -> Result<Vec<AddressRange>, String> {
     // Spaces separate the items of a list, but not the two ends of a range.
     let text = text.split('-').map(str::trim).collect::<Vec<_>>().join("-");
-    list_items(&text)?
+    list_items(&text)
         .into_iter()
         .map(|it| it.parse().map_err(|why| format!("`{}`: {why}", escape_excerpt(it))))
         .collect()
@@ -72,7 +72,7 @@ fn parse_classes(text: &str) -> Result<Vec<String>, String> {
         let is_valid = class.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
         is_valid.then(|| class.to_owned()).ok_or_else(String::new)
     };
-    list_items(text)?.into_iter().map(parse).collect()
+    list_items(text).into_iter().map(parse).collect()
 }
 
 /// Parses the end of a range, which may be only the last part of an address: `192.0.2.240-250`.

@@ -32,11 +32,12 @@ impl MulticastDomains {
                 };
                 match list_keyword(name, is_only_item) {
                     Some(ListKeyword::Nothing) => {}
-                    Some(ListKeyword::Everything) => {
+                    // Released versions accept `enable` and `enabled` as namespaces.
+                    Some(ListKeyword::Everything) if !name.starts_with("enable") => {
                         return Err("use `all` alone, or list namespaces".to_owned());
                     }
-                    None if seen.insert(name) => names.push(listed_namespace(name)?),
-                    None => return Err(format!("the namespace {name} is listed twice")),
+                    _ if seen.insert(name) => names.push(listed_namespace(name)?),
+                    _ => return Err(format!("the namespace {name} is listed twice")),
                 }
             }
             if !names.is_empty() {

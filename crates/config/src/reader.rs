@@ -4,7 +4,7 @@ use super::env::Env;
 use super::error::ConfigError;
 use super::shown::Shown;
 use super::vars::{VARS, Var, var};
-use super::{EffectiveValue, Flags, Source, words};
+use super::{EffectiveValue, Flags, Source, misleading, words};
 
 pub(super) struct Reader<'a> {
     pub(super) env: &'a dyn Env,
@@ -83,7 +83,10 @@ impl<'a> Reader<'a> {
             fingerprint: None,
         });
         match parsed {
-            Ok(value) => value,
+            Ok(value) => {
+                self.warnings.extend(misleading::warning(var.name, words::bare_value(typed)));
+                value
+            }
             Err((why, fallback)) => {
                 let given_as = match &source {
                     Source::Default | Source::Discovered(_) => var.name,

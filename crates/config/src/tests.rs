@@ -50,8 +50,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
             "10.0.0.1:x",
             "[::1",
             "a/b",
-            "192.0.2.1-3",
-            "192.0.2.1-192.0.2.3",
+            "fd00::1-3",
             "192.0.2.0/24",
             "fd00::1:16783",
         ],
@@ -106,7 +105,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ),
     ("LOAD_BALANCER_CLASSES", &[",", "a=b"]),
     ("SERVICE_PROXY", &["auto", "2"]),
-    ("NODE_PORT_ADDRESSES", &["eth0", ",", "none", "10.0.0.1/8", "primary,10.0.0.0/8"]),
+    ("NODE_PORT_ADDRESSES", &["eth0", ",", "10.0.0.1/8", "primary,10.0.0.0/8"]),
     ("SERVICE_HEALTH_ADDR", &["x", "10256"]),
     ("SERVICE_FAILOVER", &["2"]),
     ("UPLINK", &[",", "10.0.0.0/33", "10.0.0.256", "192.168.*", "^eth[01]$", "sixteen-letters0"]),
@@ -138,7 +137,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ("CNI_CONF_DIR", &["relative"]),
     ("CNI_BIN_DIR", &["relative"]),
     ("TAKEOVER", &["flannel"]),
-    ("TAKEOVER_IGNORE_POLICIES", &["*", "all"]),
+    ("TAKEOVER_IGNORE_POLICIES", &["*", "a:b"]),
     ("OLD_CNI_CONF_DIR", &["relative"]),
     ("OLD_CNI_BIN_DIR", &["relative"]),
     ("CNI_CACHE_DIR", &["relative"]),
@@ -331,7 +330,9 @@ fn every_variable_that_takes_on_or_off_takes_the_boolean_too() {
         for (word, boolean) in [("on", "true"), ("off", "false")] {
             let shown = |value| {
                 let config = parse([(var.name, value)]).ok()?;
-                config.effective_value(var.name).map(str::to_owned)
+                let is_name = config.warnings.iter().any(|text| text.contains("read as the name"));
+                let meaning = if is_name { "a name" } else { config.effective_value(var.name)? };
+                Some(meaning.to_owned())
             };
             assert_eq!(shown(boolean), shown(word), "{}={boolean}", var.name);
         }
@@ -339,7 +340,7 @@ fn every_variable_that_takes_on_or_off_takes_the_boolean_too() {
 }
 
 #[test]
-fn no_list_reads_a_keyword_as_a_name() {
+fn no_list_silently_reads_a_keyword_as_a_name() {
     for name in [
         "KUBE_PEERS",
         "UPLINK",
@@ -354,7 +355,8 @@ fn no_list_reads_a_keyword_as_a_name() {
         let after_example = format!("{},all", var(name).unwrap().example);
         for word in ["true", "On", "YES", "1", "enabled", "[true]", "All", &after_example] {
             let is_valid = (name, word) == ("MULTICAST", "All");
-            assert_eq!(parse([(name, word)]).is_ok(), is_valid, "{name}={word}");
+            let is_silent = parse([(name, word)]).is_ok_and(|config| config.warnings.is_empty());
+            assert_eq!(is_silent, is_valid, "{name}={word}");
         }
         for word in ["off", "False", "NO", "0", "none", "disabled", "[off]"] {
             let config = parse([(name, word)]).unwrap_or_else(|error| panic!("{error}"));
@@ -365,7 +367,6 @@ fn no_list_reads_a_keyword_as_a_name() {
             assert!(!balancer.is_enabled && !balancer.serves_class(Some(word)), "{name}={word}");
         }
     }
-    assert!(parse([("IPALLOC_INIT", "seed=all")]).is_err());
     let config = parse([("RUST_LOG", "true")]).unwrap();
     assert!(config.log_filter.starts_with("info,") && config.warnings.len() == 1, "{config:?}");
     assert_eq!(parse([("RUST_LOG", "off")]).unwrap().log_filter, "off");
@@ -380,7 +381,7 @@ fn an_endless_key_file_is_rejected() {
 #[test]
 fn common_mistakes_get_specific_hints() {
     for (name, value, why) in [
-        ("KUBE_PEERS", "192.0.2.1-3", "looks like a range: list each address"),
+        ("KUBE_PEERS", "fd00::1-3", "looks like a range: list each address"),
         ("KUBE_PEERS", "192.0.2.0/24", "is a network: list the address of each node"),
         ("KUBE_PEERS", "fd00::1:16783", "write [fd00::1]:16783"),
         ("METRICS_ADDR", "6782", "`:6782` means every address"),
@@ -607,5 +608,20 @@ proptest::proptest! {
             ..MapEnv::new([])
         };
         let _ = Config::parse(&env, &Flags::new());
+    }
+}
+
+#[test]
+fn a_misleading_value_keeps_its_meaning_and_causes_a_warning() {
+    for (name, value, meaning) in [
+        ("NODE_PORT_ADDRESSES", "None", "auto"),
+        ("POLICY_AUDIT", "shop,all", "shop,all"),
+        ("MULTICAST", "shop+enabled", "shop+enabled"),
+        ("KUBE_PEERS", "192.0.2.1-3", "192.0.2.1-3"),
+        ("IPALLOC_INIT", "seed=all", "seed=all"),
+    ] {
+        let config = parse([(name, value)]).unwrap();
+        assert_eq!(config.effective_value(name), Some(meaning));
+        assert!(matches!(&config.warnings[..], [only] if only.starts_with(name)), "{name}");
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn parse_selectors(text: &str) -> Parsed<Vec<UplinkSelector>> {
     match text {
         "auto" => Ok(Vec::new()),
         _ if split_list(text).next().is_none() => Err("the list is empty".to_owned()),
-        _ => list_items(text)?.into_iter().map(parse_selector).collect(),
+        _ => list_items(text).into_iter().map(parse_selector).collect(),
     }
 }
 

@@ -96,7 +96,7 @@ pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
         }
         Ok(cidr)
     };
-    list_items(text)?.into_iter().map(parse).collect()
+    list_items(text).into_iter().map(parse).collect()
 }
 
 /// Parses a list of Calico's policies, named as in the obstacles to a migration.
@@ -108,12 +108,12 @@ pub(super) fn calico_policies(text: &str) -> Parsed<Vec<String>> {
             Err(format!("`{}` is not a policy name", escape_excerpt(name)))
         }
     };
-    list_items(text)?.into_iter().map(parse).collect()
+    list_items(text).into_iter().map(parse).collect()
 }
 
 /// Parses a list of Kubernetes namespace names.
 pub(super) fn namespaces(text: &str) -> Parsed<Vec<String>> {
-    list_items(text)?.into_iter().map(listed_namespace).collect()
+    list_items(text).into_iter().map(listed_namespace).collect()
 }
 
 /// Like [`namespace`], with an error that names the item.
@@ -166,7 +166,7 @@ pub(super) fn init(text: &str) -> Parsed<IpallocInit> {
             _ => Err(String::new()),
         },
         ("seed", Some(list)) => {
-            let names: Vec<String> = list_items(list)?.into_iter().map(str::to_owned).collect();
+            let names: Vec<String> = split_list(list).map(str::to_owned).collect();
             if names.is_empty() || names.iter().any(|n| node_name(n).is_err() && !is_target(n)) {
                 return Err("the list is empty or contains a malformed name".to_owned());
             }
@@ -214,8 +214,9 @@ pub(super) fn peers(text: &str) -> Parsed<Vec<String>> {
     if text == "auto" {
         return Ok(peers);
     }
-    for word in list_items(text)? {
-        if !is_target(word) {
+    for word in list_items(text) {
+        // A range of IPv4 addresses is also a valid host name, and only causes a warning.
+        if !(is_target(word) || is_address_range(word) && is_host_name(word)) {
             return Err(format!("`{}` {}", escape_excerpt(word), invalid_target_reason(word)));
         }
         if !peers.iter().any(|p| p == word) {
@@ -272,7 +273,7 @@ pub fn is_target(text: &str) -> bool {
 }
 
 /// Returns true for an address range such as `192.0.2.1-3` or `192.0.2.1-192.0.2.3`.
-fn is_address_range(text: &str) -> bool {
+pub(super) fn is_address_range(text: &str) -> bool {
     text.split_once('-').is_some_and(|(first, last)| {
         first.parse::<IpAddr>().is_ok()
             && (last.parse::<IpAddr>().is_ok() || last.bytes().all(|b| b.is_ascii_digit()))

@@ -4,8 +4,8 @@
 const FALSE_WORDS: [&str; 8] = ["0", "false", "no", "off", "none", "n", "disable", "disabled"];
 const TRUE_WORDS: [&str; 7] = ["1", "true", "yes", "on", "y", "enable", "enabled"];
 /// The keywords that a word such as "no" or "false" can stand for. The first one that the setting
-/// accepts is used. They mean disabled, or no path.
-const OFF_KEYWORDS: [&str; 3] = ["0", "off", ""];
+/// accepts is used. They mean disabled, no path, or no explicit value.
+const OFF_KEYWORDS: [&str; 4] = ["0", "off", "", "auto"];
 
 /// Pairs of quotes, including typographic ones.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
@@ -57,17 +57,13 @@ pub(super) fn match_keyword(text: &str, words: &[&'static str]) -> Option<&'stat
         return Some(word);
     }
     if FALSE_WORDS.contains(&text.as_str()) {
-        // If `auto` is the only keyword, "none" means that no value is given.
-        return OFF_KEYWORDS
-            .into_iter()
-            .find_map(known)
-            .or(known("auto").filter(|_| words.len() == 1));
+        return OFF_KEYWORDS.into_iter().find_map(known);
     }
     let switch = || known("1").or_else(|| known("on")).or_else(|| known("off").and(known("auto")));
     TRUE_WORDS.contains(&text.as_str()).then(switch).flatten()
 }
 
-/// A word in a list that must not be read as a name.
+/// A word in a list that is probably not meant as a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListKeyword {
     /// A spelling of "off".
@@ -89,18 +85,12 @@ pub(super) fn list_keyword(item: &str, is_only_item: bool) -> Option<ListKeyword
     (word == "all" || TRUE_WORDS.contains(&word.as_str())).then_some(ListKeyword::Everything)
 }
 
-/// Splits the value of a list setting. A spelling of "off" adds no item. `all` and the spellings of
-/// "on" are errors, because they do not say which items are meant.
-pub(super) fn list_items(text: &str) -> Result<Vec<&str>, String> {
+/// Splits the value of a list setting. A spelling of "off" adds no item.
+pub(super) fn list_items(text: &str) -> Vec<&str> {
     let is_only_item = split_list(text).count() == 1;
-    let check = |item| match list_keyword(item, is_only_item) {
-        None => Some(Ok(item)),
-        Some(ListKeyword::Nothing) => None,
-        Some(ListKeyword::Everything) => {
-            Some(Err(format!("`{item}` is not accepted here: list each item")))
-        }
-    };
-    split_list(text).filter_map(check).collect()
+    split_list(text)
+        .filter(|item| list_keyword(item, is_only_item) != Some(ListKeyword::Nothing))
+        .collect()
 }
 
 /// Splits a list on any common separator. Also handles a YAML or JSON list that a template has put
@@ -159,7 +149,7 @@ mod tests {
             ("on", MODES, None),
             ("0", &["auto"], Some("auto")),
             ("1", &["auto"], None),
-            ("none", &["auto", "primary", "all"], None),
+            ("none", &["auto", "primary", "all"], Some("auto")),
             ("no", &[""], Some("")),
             ("no", &["deny", "allow"], None),
             ("maybe", AUTO, None),

@@ -257,7 +257,7 @@ fn invalid_values_are_rejected_by_name() -> Result {
         ("image: weft", "/image"),
         ("existingsecret: x", "existingsecret"),
         ("env: { MTU: { value: 1400 } }", "/env/MTU"),
-        ("env: { POLICY_AUDIT: 'True' }", "env.POLICY_AUDIT cannot be on"),
+        ("env: { MULTICAST: 'True' }", "env.MULTICAST cannot be on"),
         ("env: { SERVICE_PROXY: strict }", "force-off"),
         ("podLabels: { name: cni }", "cannot set `name`"),
         ("affinity: { nodeaffinity: {} }", "nodeaffinity"),
@@ -273,7 +273,7 @@ fn invalid_values_are_rejected_by_name() -> Result {
 /// YAML reads a bare `on` or `off` as a boolean. Neither may become a value that stops the agent.
 #[test]
 fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
-    const AMBIGUOUS: [&str; 13] = [
+    const AMBIGUOUS: [&str; 10] = [
         "ENCRYPTION",
         "FIXED_ADDRESS_RANGES",
         "METRICS_ADDR",
@@ -281,12 +281,9 @@ fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
         "STATUS_ADDR",
         "STATUS_UI",
         "MULTICAST",
-        "POLICY_AUDIT",
         "POLICY_DNS_SERVERS",
-        "TAKEOVER_IGNORE_POLICIES",
         "NO_MASQUERADE_CIDRS",
         "LOAD_BALANCER_RANGE",
-        "LOAD_BALANCER_CLASSES",
     ];
     let switches = VARS.iter().filter(|var| var.words.contains(&"off") || var.words.contains(&"1"));
     for (word, skipped, takeover) in
