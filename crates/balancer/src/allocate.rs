@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use jiff::Timestamp;
 use weft_config::LoadBalancerConfig;
 use weft_host::text::join_first;
 use weft_kube::protected::SYSTEM_NAMESPACE;
@@ -10,6 +11,7 @@ use weft_proto::Family;
 
 use crate::objects::{assigned_condition, oldest_first};
 use crate::plan::{Context, node_mode};
+use crate::previous_addresses::PreviousAddresses;
 use crate::requests::requested_addresses;
 use crate::resources::Pool;
 use crate::sharing::{Applicant, Holders};
@@ -22,6 +24,7 @@ const MAX_ADDRESSES: usize = 4096;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Assignment {
     pub addresses: Vec<IpAddr>,
+    pub previous: PreviousAddresses,
     /// Why the Service lacks what it asks for.
     pub error: Option<String>,
     /// Whether another controller has written the status, which weft then leaves alone.
@@ -38,6 +41,7 @@ pub(crate) fn is_managed(config: &LoadBalancerConfig, service: &Service) -> bool
 pub(crate) fn allocate(
     context: Context<'_>,
     unconfirmed: &BTreeMap<String, Vec<IpAddr>>,
+    now: Timestamp,
 ) -> BTreeMap<String, Assignment> {
     let applicants: Vec<_> = oldest_first(&context.objects.services)
         .into_iter()
@@ -46,6 +50,8 @@ pub(crate) fn allocate(
         .collect();
     let mut allocator = Allocator {
         context,
+        now,
+        restored: BTreeMap::new(),
         node_addresses: node_mode::node_addresses(context),
         holders: BTreeMap::new(),
         cursors: BTreeMap::new(),
@@ -63,7 +69,10 @@ pub(crate) fn allocate(
     }
     let mut managed = Vec::from_iter(&applicants);
     managed.retain(|service| is_managed(&context.config.load_balancer, service));
-    // Requests go first, so that an automatic choice cannot take a requested address.
+    for service in &managed {
+        allocator.restore_previous(service);
+    }
+    // Requests go next, so that an automatic choice cannot take a requested address.
     managed
         .sort_by_cached_key(|service| requested_addresses(service).is_ok_and(|all| all.is_empty()));
     let mut assignments = BTreeMap::new();
@@ -77,6 +86,9 @@ pub(crate) fn allocate(
 
 struct Allocator<'a> {
     context: Context<'a>,
+    now: Timestamp,
+    /// The previous addresses that Services get back, by the Service's key and the IP family.
+    restored: BTreeMap<(&'a str, Family), IpAddr>,
     node_addresses: BTreeSet<IpAddr>,
     holders: BTreeMap<IpAddr, Holders<'a>>,
     /// For each range, by its first address: the number of leading addresses that are not free.
@@ -91,6 +103,47 @@ impl<'a> Allocator<'a> {
                 self.holders.entry(address).or_default().add(service);
             }
         }
+    }
+
+    /// Lets the Service hold the previous addresses that are in a pool again.
+    fn restore_previous(&mut self, service: &'a Applicant<'a>) {
+        let previous = PreviousAddresses::of(service);
+        if previous.is_empty() {
+            return;
+        }
+        let Ok(requested) = requested_addresses(service) else { return };
+        for family in families(service) {
+            let request = requested.iter().find(|address| Family::of(**address) == family);
+            let is_usable = |address: &IpAddr| {
+                Family::of(*address) == family
+                    && request.is_none_or(|request| request == address)
+                    && self.check_address(service, *address).is_ok()
+            };
+            let has_valid_address = service.ingress_ips().iter().any(is_usable);
+            let found = previous.candidates(has_valid_address, self.now).find(is_usable);
+            if let Some(address) = found {
+                self.hold(service, &[address]);
+                self.restored.insert((service.key.as_str(), family), address);
+            }
+        }
+    }
+
+    /// Returns the Service's previous addresses once `assigned` has replaced its current ones.
+    fn record_previous(&self, service: &Service, assigned: &[IpAddr]) -> PreviousAddresses {
+        let mut removed = service.ingress_ips();
+        // The nodes' addresses come and go with the nodes, and need no record.
+        let node_families: BTreeSet<_> = removed
+            .iter()
+            .filter(|address| self.node_addresses.contains(address))
+            .map(|address| Family::of(*address))
+            .collect();
+        removed.retain(|address| {
+            self.context.settings.pool_of(*address).is_none()
+                && !node_families.contains(&Family::of(*address))
+        });
+        let mut previous = PreviousAddresses::of(service);
+        previous.update(&removed, assigned, self.now);
+        previous
     }
 
     fn holds(&self, service: &Applicant<'a>, address: IpAddr) -> bool {
@@ -114,6 +167,7 @@ impl<'a> Allocator<'a> {
                 addresses: current,
                 error: Some(error.to_owned()),
                 is_foreign: true,
+                ..Assignment::default()
             };
         }
         current.retain(|address| {
@@ -121,11 +175,13 @@ impl<'a> Allocator<'a> {
                 && self.holds(service, *address)
                 && self.check_protection(service, *address).is_ok()
         });
-        match self.choose(service, &current) {
-            Ok(addresses) => Assignment { addresses, ..Assignment::default() },
+        let (addresses, error) = match self.choose(service, &current) {
+            Ok(addresses) => (addresses, None),
             // A request that cannot be met does not cost the Service its working address.
-            Err(why) => Assignment { addresses: current, error: Some(why), is_foreign: false },
-        }
+            Err(why) => (current, Some(why)),
+        };
+        let previous = self.record_previous(service, &addresses);
+        Assignment { addresses, previous, error, is_foreign: false }
     }
 
     fn choose(
@@ -145,7 +201,8 @@ impl<'a> Allocator<'a> {
             let in_family =
                 |all: &[IpAddr]| all.iter().copied().find(|it| Family::of(*it) == family);
             let kept = in_family(current).filter(|it| self.check_address(service, *it).is_ok());
-            if let Some(address) = in_family(&requested).or(kept) {
+            let restored = self.restored.get(&(service.key.as_str(), family)).copied();
+            if let Some(address) = in_family(&requested).or(restored).or(kept) {
                 self.check_address(service, address)?;
                 chosen.push(address);
             } else {

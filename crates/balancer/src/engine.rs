@@ -87,7 +87,15 @@ impl Engine {
         let tables = [open_table(Family::V4)?, open_table(Family::V6)?];
         let previous_rules = PreviousRules::read()?;
         let host = Host::open(&attachments)?;
-        let startup = Startup { config, cluster, report, attachments, snapshot, previous_rules };
+        let startup = Startup {
+            config,
+            cluster,
+            report,
+            attachments,
+            snapshot,
+            previous_rules,
+            wall_clock: jiff::Timestamp::now,
+        };
         let mut core = Core::new(startup, Instant::now());
         core.apply(Input::Host(host.view()));
         Ok(Self { core, outputs, tables, host })

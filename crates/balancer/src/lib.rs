@@ -25,6 +25,7 @@ mod nft;
 mod objects;
 mod plan;
 mod port_usage;
+mod previous_addresses;
 mod problem;
 mod readiness;
 mod report;

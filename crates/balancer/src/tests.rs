@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, from_value, json};
 use weft_config::{Config, Flags, MapEnv};
 use weft_kube::protected::Protected;
@@ -30,6 +31,7 @@ struct World {
     cluster: ClusterView,
     lan: LanView,
     host: HostView,
+    now: Timestamp,
     /// The last resource version.
     version: u64,
     /// The errors of the last allocation.
@@ -75,6 +77,30 @@ impl World {
         self.objects.all_nodes.insert(name.into(), from_value(node).unwrap());
     }
 
+    /// Replaces the pool's addresses, given by their last bytes, and reconciles. Only the Services'
+    /// status carries over, as after a restart or a change of the leader.
+    fn set_range(&mut self, range: &str) -> String {
+        self.settings = Settings::default();
+        self.put_pool("lan", &json!({"addresses": [format!("192.0.2.{range}")]}));
+        let result = self.reconcile();
+        let written = self.objects.services.clone();
+        self.now += SignedDuration::from_secs(1);
+        self.reconcile();
+        assert_eq!(self.objects.services, written, "the status must be stable");
+        result
+    }
+
+    /// Returns Services whose addresses differ from those that a new allocation would give them.
+    fn with_gap() -> Self {
+        let mut world = Self::default();
+        for name in ["a", "b", "c"] {
+            world.add_service(name, 80, &json!({}));
+        }
+        assert_eq!(world.set_range("1-9"), "a=1 b=2 c=3");
+        world.objects.services.remove("a");
+        world
+    }
+
     fn protected(&mut self) -> &mut Protected {
         Arc::make_mut(&mut self.cluster.protected)
     }
@@ -100,7 +126,7 @@ impl World {
             history: &History::default(),
         };
         let (mut results, mut errors) = (Vec::new(), Vec::new());
-        for (name, it) in allocate(context, &BTreeMap::new()) {
+        for (name, it) in allocate(context, &BTreeMap::new(), self.now) {
             let service = self.objects.services.get_mut(&name).unwrap();
             if let Some(update) = service_update(service, Some(&it)) {
                 service.status = from_value(to_json(&update)).unwrap();
@@ -130,6 +156,36 @@ fn the_holder_keeps_an_address_until_it_is_deleted() {
     assert_eq!(world.reconcile(), "a=! b=1");
     world.objects.services.remove("b");
     assert_eq!(world.reconcile(), "a=1");
+}
+
+#[test]
+fn undoing_a_change_of_a_pool_restores_the_addresses() {
+    for mistakes in [&["11-19"][..], &["11-19", "21-29"], &["11"], &["1-2"], &["3-9", "5-9"]] {
+        let mut world = World::with_gap();
+        for range in mistakes {
+            assert_ne!(world.set_range(range), "b=2 c=3");
+        }
+        assert_eq!(world.set_range("1-9"), "b=2 c=3", "{mistakes:?}");
+        assert_eq!(world.set_range("1-29"), "b=2 c=3", "extended after {mistakes:?}");
+    }
+}
+
+#[test]
+fn no_other_service_takes_an_address_that_is_being_restored() {
+    let mut world = World::with_gap();
+    world.add_service("a1", 80, &json!({"weft.io/loadBalancerIPs": "192.0.2.3"}));
+    assert_eq!(world.set_range("11-19"), "a1=! b=11 c=12");
+    world.add_service("a2", 80, &json!({}));
+    assert_eq!(world.set_range("2-9"), "a1=! a2=4 b=2 c=3");
+}
+
+#[test]
+fn after_a_day_a_service_returns_only_if_it_loses_its_address() {
+    let mut world = World::with_gap();
+    assert_eq!(world.set_range("11-19"), "b=11 c=12");
+    world.now += SignedDuration::from_hours(24);
+    assert_eq!(world.set_range("1-19"), "b=11 c=12");
+    assert_eq!(world.set_range("1-9"), "b=2 c=3");
 }
 
 #[test]

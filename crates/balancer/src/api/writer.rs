@@ -57,10 +57,11 @@ pub(crate) fn service_update(
 }
 
 fn describe(assignment: &Assignment) -> String {
-    assignment
+    let state = assignment
         .error
         .clone()
-        .unwrap_or_else(|| format!("assigned {}", join_first(assignment.addresses.iter(), 4)))
+        .unwrap_or_else(|| format!("assigned {}", join_first(assignment.addresses.iter(), 4)));
+    format!("{state}{}", assignment.previous)
 }
 
 /// Sends each update, and repeats it for as long as it stays due.

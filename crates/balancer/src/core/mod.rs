@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use weft_config::Config;
 use weft_dataplane::EgressGuard;
 use weft_layer2::Report;
@@ -64,10 +65,13 @@ pub(crate) struct Startup {
     /// The contents of the cache file, if there is one.
     pub snapshot: Option<Snapshot>,
     pub previous_rules: PreviousRules,
+    /// Returns the time for deadlines that other nodes read.
+    pub wall_clock: fn() -> Timestamp,
 }
 
 pub(crate) struct Core {
     inputs: Inputs,
+    wall_clock: fn() -> Timestamp,
     /// When the cache file may be used, if there is one.
     use_cache_at: Option<Instant>,
     is_cache_outdated: bool,
@@ -91,7 +95,8 @@ pub(crate) struct Core {
 
 impl Core {
     pub(crate) fn new(startup: Startup, now: Instant) -> Self {
-        let Startup { config, cluster, report, attachments, snapshot, previous_rules } = startup;
+        let Startup { config, cluster, report, attachments, snapshot, previous_rules, wall_clock } =
+            startup;
         let use_cache_at = snapshot.is_some().then(|| now + CACHE_FALLBACK_DELAY);
         let mut inputs = Inputs::restore(config, cluster, snapshot.unwrap_or_default());
         inputs.lan.report = report;
@@ -99,6 +104,7 @@ impl Core {
         inputs.attachments = attachments;
         Self {
             inputs,
+            wall_clock,
             use_cache_at,
             is_cache_outdated: false,
             previous_rules: Some(previous_rules),
@@ -258,7 +264,7 @@ impl Core {
                     .then_some((subject.key, assignment.addresses))
             },
         );
-        let assignments = allocate(context, &unconfirmed.collect());
+        let assignments = allocate(context, &unconfirmed.collect(), (self.wall_clock)());
         self.allocation_problems.clear();
         for (key, service) in &objects.services {
             let (subject, assignment) =

@@ -46,7 +46,15 @@ fn start_core(
     let config = Arc::new(Config::parse(&env, &Flags::new()).unwrap());
     let (cluster, report) = (cluster.clone(), Report::default());
     Core::new(
-        Startup { config, cluster, report, attachments: Vec::new(), snapshot, previous_rules },
+        Startup {
+            config,
+            cluster,
+            report,
+            attachments: Vec::new(),
+            snapshot,
+            previous_rules,
+            wall_clock: Timestamp::default,
+        },
         now,
     )
 }
