@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 ///   it becomes visible, and `RUN_DIR` is in memory;
 /// - `Replica::tail` (tokio), while ledger entries are synced to disk: they are published in order, and
 ///   only once they are durable;
+/// - the cache of `Kube::expected_nodes` (tokio), while the Nodes are listed;
 /// - `Core::start_lock` (tokio), while the Raft engine is started, replaced or recovered;
 /// - `write_lock` in the stores for transfers, API server responses, policy and Services, while a
 ///   file is written on a blocking thread. Readers take the separate lock of the value, so they do

@@ -21,6 +21,7 @@ mod endpoints;
 mod error;
 pub mod event_queue;
 pub mod events;
+mod expected_nodes;
 mod fallback;
 pub mod host_pods;
 mod internal_ips;
@@ -65,6 +66,7 @@ use std::time::{Duration, Instant};
 
 use weft_proto::api::{Condition, KubernetesRequests, KubernetesStatus};
 
+use expected_nodes::ExpectedNodesCache;
 use fallback::{Connectivity, Reached};
 use request_stats::RequestStats;
 use weft_config::{Config, ServiceProxyMode};
@@ -92,6 +94,7 @@ struct Inner {
     depends_on_own_proxy: bool,
     stats: Mutex<RequestStats>,
     watches: watch::WatchRegistry,
+    expected_nodes: ExpectedNodesCache,
 }
 
 impl Kube {
@@ -114,6 +117,7 @@ impl Kube {
             depends_on_own_proxy: config.service_proxy == ServiceProxyMode::On && uses_cluster_ip,
             stats: Mutex::new(RequestStats::new(Instant::now())),
             watches: watch::WatchRegistry::default(),
+            expected_nodes: ExpectedNodesCache::default(),
         };
         Ok(Some(Self { inner: Arc::new(inner) }))
     }

@@ -30,7 +30,7 @@ use super::{ApiPermission, Kube, KubeError, timing};
 use crate::event_queue::QueuedEvent;
 
 /// Key and value of the Node label that an operator sets to stop an agent.
-const DISABLE_LABEL: (&str, &str) = ("weft.io/agent", "off");
+pub(crate) const DISABLE_LABEL: (&str, &str) = ("weft.io/agent", "off");
 /// Label selector for the agents' pods, in the agent's namespace.
 const AGENT_POD_SELECTOR: &str = "name=weft";
 /// Number of members that take turns checking the Node of an unresponsive agent.

@@ -244,7 +244,7 @@ impl Kube {
 
     /// Lists all Nodes and keeps only what `take` extracts, because the full metadata of thousands
     /// of Nodes is large.
-    async fn list_nodes<T>(
+    pub(crate) async fn list_nodes<T>(
         &self,
         take: impl Fn(ObjectMeta) -> Option<T>,
     ) -> Result<Vec<T>, KubeError> {

@@ -233,8 +233,8 @@ fn find_dns_service(kubectl: &Kubectl) -> Option<String> {
     addresses.split_whitespace().find(|it| *it != "None").map(str::to_owned)
 }
 
-/// Warns about agent pods that are not ready, and returns true if there are any. An agent reports
-/// only the nodes that it knows, which excludes agents that have never joined.
+/// Warns about agent pods that are not ready, and returns true if there are any. An agent omits
+/// the nodes that have never joined if it cannot list the Nodes, or has not joined either.
 fn warn_about_unready_pods(agents: &Agents, cluster_flags: &str) -> bool {
     let unready: Vec<_> = agents.pods.iter().filter(|pod| pod.state != PodState::Ready).collect();
     let Some(first) = unready.first() else { return false };

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use weft_health::removal_command;
 use weft_host::lock;
+use weft_kube::KubeError;
 use weft_mesh::MeshHandle;
-use weft_mesh::net::{CallError, Service};
+use weft_mesh::net::{CallError, PeerNet, Service};
 use weft_proto::api::{ClusterStatus, Condition, Health, NodeSummary, Reason, Status};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
@@ -36,8 +37,49 @@ pub async fn cluster_status(agent: &dyn MeshAgent) -> ClusterStatus {
     }
     let own = agent.status();
     apply_kernel_checks(&mut nodes, &own);
-    nodes.push(own.into());
+    let mut own = NodeSummary::from(own);
+    match find_unjoined(agent, &nodes).await {
+        Ok(unjoined) => nodes.extend(unjoined),
+        Err(error) => own.conditions.push(Condition::new(
+            Health::Ok,
+            Reason::NodesUnlisted,
+            format!("Nodes whose agent has not joined may be missing here: {error}"),
+            "compare the list with `kubectl get nodes`",
+        )),
+    }
+    nodes.push(own);
     ClusterStatus::new(nodes)
+}
+
+/// Returns the Nodes that should run an agent, but are not among the `peers` of this node.
+async fn find_unjoined(
+    agent: &dyn MeshAgent,
+    peers: &[NodeSummary],
+) -> Result<Vec<NodeSummary>, KubeError> {
+    // Only a member knows which nodes have joined.
+    let is_member = agent.mesh().is_some_and(|mesh| agent.ledger().member(mesh.me()).is_some());
+    let Some(kube) = agent.kube().filter(|_| is_member) else { return Ok(Vec::new()) };
+    let mut names = kube.expected_nodes().await?;
+    names.remove(kube.node_name());
+    for peer in peers {
+        names.remove(&peer.name);
+    }
+    Ok(names.into_iter().map(unjoined_summary).collect())
+}
+
+fn unjoined_summary(name: String) -> NodeSummary {
+    let condition = Condition::new(
+        Health::Degraded,
+        Reason::NotJoined,
+        "the Node exists, but its agent has not joined, so weft cannot start pods there",
+        format!("`kubectl weft --node {name} status` shows why"),
+    );
+    NodeSummary {
+        name,
+        health: condition.health,
+        conditions: vec![condition],
+        ..NodeSummary::default()
+    }
 }
 
 /// Reports for each unresponsive node whether only its agent is down, based on this node's

@@ -146,6 +146,7 @@ reasons! {
         NodeAddress,
         NodeGone,
         NodeMissing,
+        NodesUnlisted,
         ObjectUndecodable [SeenByAll],
         OldNetwork,
         OlderVersion,

@@ -1,7 +1,9 @@
 //! `agent status --all`: one node reports the status of all nodes, including unresponsive ones.
 
 use anyhow::ensure;
-use weft_proto::api::{ClusterStatus, Health};
+use serde_json::json;
+use weft_proto::api::{ClusterStatus, Health, Reason};
+use weft_tests::apiserver::{Verb, objects};
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 fn cluster_status(node: &Node) -> Result<ClusterStatus> {
@@ -34,4 +36,35 @@ fn one_node_reports_on_all_nodes_while_some_are_down() -> Result {
     ensure!(output.status.code() == Some(1), "{}: {screen}", output.status);
     ensure!(screen.starts_with("DEGRADED  2 of 4 nodes: 2 silent"), "{screen}");
     cluster.node(3).thaw()
+}
+
+#[test]
+fn a_node_whose_agent_has_never_joined_is_listed() -> Result {
+    let mut cluster = Cluster::builder().nodes(2).kubernetes().start()?;
+    cluster.wait_one_ledger()?;
+    let api = cluster.api()?;
+    for name in ["new", "excluded", "windows"] {
+        api.put(&objects::node(name, cluster.node(1).spec().address))?;
+    }
+    for name in ["n1", "n2", "new", "excluded", "windows"] {
+        let labels = match name {
+            "excluded" => json!({"kubernetes.io/os": "linux", "weft.io/agent": "off"}),
+            "windows" => json!({"kubernetes.io/os": "windows"}),
+            _ => json!({"kubernetes.io/os": "linux"}),
+        };
+        api.edit("nodes", "", name, |node| node["metadata"]["labels"] = labels)?;
+    }
+    let names_with = |status: &ClusterStatus, reason: Reason| -> Vec<String> {
+        let nodes = status.nodes.iter();
+        let found = nodes.filter(|node| node.conditions.iter().any(|it| it.reason == reason));
+        found.map(|node| node.name.clone()).collect()
+    };
+    let status = cluster_status(cluster.node(1))?;
+    ensure!(names_with(&status, Reason::NotJoined) == ["new"], "{status:?}");
+    ensure!(status.nodes.len() == 3 && status.health != Health::Ok, "{status:?}");
+
+    api.deny(Verb::List, "nodes");
+    let status = cluster_status(cluster.node(2))?;
+    ensure!(names_with(&status, Reason::NodesUnlisted) == ["n2"], "{status:?}");
+    Ok(())
 }
