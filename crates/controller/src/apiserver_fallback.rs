@@ -1,4 +1,4 @@
-//! Detects that Services do not work on this node.
+//! Detects that the API server's configured address, or all Services, do not work on this node.
 //!
 //! If the API server responds at an endpoint but not at its ClusterIP, pods here probably cannot
 //! reach any Service, including DNS, because all ClusterIPs are implemented the same way. The other
@@ -8,21 +8,31 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use weft_config::Kubernetes;
+use weft_health::Conditions;
+use weft_kube::Kube;
 use weft_proto::api::{Condition, Health, Reason};
 
-/// How long the API server's ClusterIP must fail before it is reported. It is tried about every
+/// How long the configured address must fail before it is reported. It is tried about every
 /// 30 s, and kube-proxy may start later than the agent.
-const CLUSTER_IP_GRACE_PERIOD: Duration = Duration::from_secs(90);
+const FALLBACK_GRACE_PERIOD: Duration = Duration::from_secs(90);
 const KUBE_PROXY_HINT: &str = "kube-proxy implements Services: check that it runs on this node (`kubectl -n kube-system \
      get pod -o wide`; on k3s it is built into k3s), and read its log";
 
+/// Updates the conditions for a lasting use of a fallback endpoint.
+pub(crate) fn report(config: &Kubernetes, kube: &Kube, conditions: &Conditions) {
+    let via = kube.fallback();
+    conditions.set(Reason::ServiceSilent, service_unreachable(config, via));
+    let unreachable = configured_address_unreachable(config, kube.server(), via);
+    conditions.set(Reason::ApiServerFallback, unreachable);
+}
+
 /// Returns a condition if the API server's ClusterIP keeps failing. `via` is the endpoint that
 /// responds instead, and how long the configured address has been failing.
-pub(crate) fn service_unreachable(
+fn service_unreachable(
     config: &Kubernetes,
     via: Option<(SocketAddr, Duration)>,
 ) -> Option<Condition> {
-    let (endpoint, _) = via.filter(|(_, failed)| *failed >= CLUSTER_IP_GRACE_PERIOD)?;
+    let (endpoint, _) = via.filter(|(_, failed)| *failed >= FALLBACK_GRACE_PERIOD)?;
     let service = config.service_address_in_use()?;
     Some(Condition::new(
         Health::Degraded,
@@ -33,6 +43,34 @@ pub(crate) fn service_unreachable(
         ),
         format!(
             "with SERVICE_PROXY=on, see `agent services default/kubernetes`. Otherwise {KUBE_PROXY_HINT}"
+        ),
+    ))
+}
+
+/// Returns a condition if `server`, an address that the operator has configured, keeps failing
+/// while the endpoint in `via` responds.
+fn configured_address_unreachable(
+    config: &Kubernetes,
+    server: &str,
+    via: Option<(SocketAddr, Duration)>,
+) -> Option<Condition> {
+    let (endpoint, _) = via.filter(|(_, failed)| *failed >= FALLBACK_GRACE_PERIOD)?;
+    let setting = match (&config.server, &config.kubeconfig) {
+        _ if config.service_address_in_use().is_some() => return None,
+        (Some(_), _) => "KUBE_APISERVER",
+        (None, Some(_)) => "the server in KUBECONFIG",
+        (None, None) => "KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT",
+    };
+    Some(Condition::new(
+        Health::Degraded,
+        Reason::ApiServerFallback,
+        format!(
+            "the API server responds at {endpoint}, but not at its configured address {server}: \
+             a new node with this setting may be unable to join"
+        ),
+        format!(
+            "compare {setting} with `kubectl cluster-info`; if the address is right, check the \
+             server or load balancer that has it"
         ),
     ))
 }
@@ -83,7 +121,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_reported_if_another_api_server_address_is_configured() {
+    fn another_configured_address_is_reported_with_its_setting() {
+        assert_eq!(configured_address_unreachable(&config(&[]), "URL", via(1000)), None);
         for more in [
             ("KUBE_APISERVER", "https://192.0.2.9:6443"),
             ("KUBECONFIG", "/k"),
@@ -91,6 +130,10 @@ mod tests {
             ("KUBERNETES_SERVICE_HOST", "api.example.org"),
         ] {
             assert_eq!(service_unreachable(&config(&[more]), via(1000)), None, "{more:?}");
+            let after =
+                |seconds| configured_address_unreachable(&config(&[more]), "URL", via(seconds));
+            assert_eq!(after(89), None);
+            assert!(after(90).unwrap().hint.contains(more.0), "{more:?}");
         }
     }
 }

@@ -104,12 +104,12 @@ pub(crate) async fn run(controller: Arc<Controller>) {
         let result = run_round(&controller, ctx, &mut state, &local).await;
         controller.conditions.set(Reason::KubernetesAway, conditions::api_server_down(&ctx.kube));
         controller.conditions.set(Reason::KubernetesDenied, conditions::access_denied(&ctx.kube));
-        let unreachable = apiserver_fallback::service_unreachable(
+        apiserver_fallback::report(
             &controller.config.kubernetes,
-            ctx.kube.fallback(),
+            &ctx.kube,
+            &controller.conditions,
         );
         let replaces_kube_proxy = controller.config.service_proxy == ServiceProxyMode::On;
-        controller.conditions.set(Reason::ServiceSilent, unreachable);
         // kube-proxy is local, so query it even if the round failed.
         // Its settings do not matter while weft serves Services.
         let fetched = if replaces_kube_proxy { None } else { proxy::fetch_settings().await };

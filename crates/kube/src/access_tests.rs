@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpListener};
 
 use super::*;
 use crate::connect::build_client;
-use crate::error::format_error_chain;
-use crate::fallback::Connectivity;
+use crate::error::{format_error_chain, hint_for_error};
+use crate::fallback::{Connectivity, Reached};
 use weft_testkit::TempDir;
 
 const AUTHORITY: &str = "-----BEGIN CERTIFICATE-----
@@ -152,6 +152,8 @@ async fn the_server_certificate_must_match_the_ca_and_the_name() {
     let other = trusting(address, AUTHORITY, Some("other"));
     let other = fetch_version(other).await.unwrap_err();
     assert!(other.contains("invalid peer certificate"), "{other}");
+    assert!(hint_for_error(&other).unwrap().starts_with("set KUBE_APISERVER"), "{other}");
+    assert!(hint_for_error(&untrusted).unwrap().starts_with("check that KUBE_APISERVER"));
 
     let requests = server.join().unwrap();
     assert!(requests[0].contains("authorization: Bearer first\r\n"), "{}", requests[0]);
@@ -319,4 +321,23 @@ fn a_missing_trust_store_and_a_malformed_proxy_variable_are_harmless() {
         .unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && report.contains(" 2 passed"), "{report}");
+}
+
+#[tokio::test]
+async fn a_success_through_a_fallback_endpoint_does_not_confirm_the_configured_address() {
+    let (endpoint, _server) = serve(3);
+    // This socket reserves a port, and refuses connections because it does not listen.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    for (configured, name, expected) in [
+        (endpoint, Some("other"), Reached::Never),
+        (closed.local_addr().unwrap(), None, Reached::FallbackEndpoint),
+        (endpoint, None, Reached::ConfiguredAddress),
+    ] {
+        let connectivity = Connectivity::new(&format!("https://{configured}"));
+        connectivity.set_endpoints(&[endpoint]);
+        let client = build_client(trusting(configured, AUTHORITY, name), &connectivity).unwrap();
+        let result = client.apiserver_version().await;
+        assert_eq!(connectivity.reached(), expected, "{result:?}");
+    }
 }

@@ -14,10 +14,19 @@ pub fn hint_for_error(why: &str) -> Option<&'static str> {
     }
     // These are rustls's messages. A test checks that they have not changed.
     let validity_errors = ["certificate expired", "certificate not valid yet"];
-    validity_errors
-        .iter()
-        .any(|phrase| why.contains(phrase))
-        .then_some("check this node's clock (`date`), then the API server's certificate")
+    if validity_errors.iter().any(|phrase| why.contains(phrase)) {
+        return Some("check this node's clock (`date`), then the API server's certificate");
+    }
+    if why.contains("certificate not valid for name") {
+        return Some(
+            "set KUBE_APISERVER to an address that the API server's certificate lists, or add \
+             this address to the certificate (kubeadm: certSANs; k3s: --tls-san)",
+        );
+    }
+    why.contains("invalid peer certificate").then_some(
+        "check that KUBE_APISERVER or KUBECONFIG names this cluster's API server, which `kubectl \
+         cluster-info` shows, and that no proxy in between terminates TLS",
+    )
 }
 
 /// Why an API request failed.

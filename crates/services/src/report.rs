@@ -169,7 +169,7 @@ impl Report {
                 _ if !is_overdue => return None,
                 Failure::Absent => ("the API server does not serve them", OUTAGE_HINT),
                 Failure::Expired(why) | Failure::Busy(why, _) | Failure::Unavailable(why) => {
-                    (why.as_str(), OUTAGE_HINT)
+                    (why.as_str(), weft_kube::hint_for_error(why).unwrap_or(OUTAGE_HINT))
                 }
             };
             Some((format!("cannot watch {resource}: {why}"), hint))

@@ -91,6 +91,7 @@ reasons! {
         AddressesLow [SeenByAll],
         AgentSilent,
         ApiPortTaken,
+        ApiServerFallback,
         BgpSessionDown,
         BlockOutsideRange,
         ClientIpHidden,
