@@ -47,6 +47,11 @@ impl Access {
         Self { config: kube::Config::new(url), identity: None, token_file: None }
     }
 
+    /// Returns the server's URL, without a trailing slash.
+    pub(crate) fn server(&self) -> String {
+        self.config.cluster_url.to_string().trim_end_matches('/').to_owned()
+    }
+
     /// Returns a hash of the settings that are read only once: address, certificates, key and
     /// token. The contents of files that are reloaded periodically are not included.
     pub(crate) fn settings_hash(&self) -> u64 {

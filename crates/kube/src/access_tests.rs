@@ -8,6 +8,8 @@ use super::*;
 use crate::connect::build_client;
 use crate::error::{format_error_chain, hint_for_error};
 use crate::fallback::{Connectivity, Reached};
+use crate::probe::probe_server;
+use weft_config::{Config, Flags, MapEnv};
 use weft_testkit::TempDir;
 
 const AUTHORITY: &str = "-----BEGIN CERTIFICATE-----
@@ -340,4 +342,34 @@ async fn a_success_through_a_fallback_endpoint_does_not_confirm_the_configured_a
         let result = client.apiserver_version().await;
         assert_eq!(connectivity.reached(), expected, "{result:?}");
     }
+}
+
+#[tokio::test]
+async fn the_probe_verifies_the_certificate_if_it_has_the_ca_and_sends_no_token() {
+    let (address, server) = serve(3);
+    let dir = TempDir::new();
+    let cluster = serde_json::json!({
+        "server": format!("https://{address}"),
+        "certificate-authority": file(&dir, "ca.crt", AUTHORITY),
+    });
+    let kubeconfig = serde_json::json!({
+        "current-context": "t",
+        "contexts": [{"name": "t", "context": {"cluster": "t", "user": "t"}}],
+        "clusters": [{"name": "t", "cluster": cluster}],
+        "users": [{"name": "t", "user": {"token": "secret"}}],
+    });
+    let path = file(&dir, "kubeconfig", &kubeconfig.to_string());
+    let probe = async |kubeconfig: &str, server: &str| {
+        let env = MapEnv::new([("KUBECONFIG", kubeconfig), ("KUBE_APISERVER", server)]);
+        let config = Config::parse(&env, &Flags::new()).unwrap();
+        let found = probe_server(&config.kubernetes).await.unwrap().unwrap();
+        (found.lacks_ca, found.error)
+    };
+    let (path, unlisted) =
+        (path.to_str().unwrap(), format!("https://localhost:{}", address.port()));
+    assert_eq!(probe(path, "").await, (false, None));
+    let error = probe(path, &unlisted).await.1.unwrap().to_string();
+    assert!(error.contains("not valid for name"), "{error}");
+    assert_eq!(probe("", &unlisted).await, (true, None));
+    assert!(!server.join().unwrap().concat().contains("secret"));
 }

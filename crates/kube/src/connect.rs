@@ -19,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(295);
 /// Path of the token that is mounted into a pod that has a service account.
 const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
-const CA_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
+pub(crate) const CA_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
 
 /// Why the client could not be created. Retrying does not help, so these errors abort startup.
 #[derive(Debug, thiserror::Error)]
@@ -79,25 +79,18 @@ pub(crate) fn config_source(config: &Kubernetes, has_token: bool) -> ConfigSourc
 pub(crate) fn client(
     config: &Kubernetes,
 ) -> Result<Option<(kube::Client, String, Connectivity, u64)>, ConnectError> {
-    // More than one crypto provider may be linked in. Use the same one as the mesh.
-    let _already_installed = rustls::crypto::ring::default_provider().install_default();
-    let mut access = match config_source(config, Path::new(TOKEN_PATH).exists()) {
-        ConfigSource::None => return Ok(None),
-        ConfigSource::Kubeconfig(path) => kubeconfig::read(&path)
-            .map_err(|why| ConnectError::Kubeconfig { path: path.clone(), why })?,
-        ConfigSource::InCluster => {
-            let host = config.service_host.as_deref().unwrap_or_default();
-            let address =
-                parse_url(&format!("https://{}", join_host_port(host, config.service_port)))?;
-            service_account_access(address).map_err(ConnectError::ServiceAccount)?
-        }
-    };
+    let source = config_source(config, Path::new(TOKEN_PATH).exists());
+    let Some(mut access) = read_access(config, &source)? else { return Ok(None) };
+    if source == ConfigSource::InCluster {
+        let token = TokenFile::new(TOKEN_PATH.into()).map_err(ConnectError::ServiceAccount)?;
+        access.token_file = Some(Arc::new(token));
+    }
     // Hash the settings from the file, before `KUBE_APISERVER` overrides the address.
     let hash = access.settings_hash();
     if let Some(server) = &config.server {
         access.config.cluster_url = parse_url(server)?;
     }
-    let server = access.config.cluster_url.to_string().trim_end_matches('/').to_owned();
+    let server = access.server();
     let connectivity = Connectivity::new(&server);
     let client = build_client(access, &connectivity)
         .map_err(|why| ConnectError::Client { server: server.clone(), why })?;
@@ -111,12 +104,26 @@ pub(crate) fn has_kubeconfig_changed(path: &Path, hash: u64) -> bool {
         .is_ok_and(|access| access.settings_hash() != hash && access.tls(()).is_ok())
 }
 
-/// Returns access through the pod's service account, whose files are rotated while the pod runs.
-fn service_account_access(url: hyper::Uri) -> Result<Access, AccessError> {
-    let mut access = Access::new(url);
-    access.config.root_cert_file = Some(CA_PATH.into());
-    access.token_file = Some(Arc::new(TokenFile::new(TOKEN_PATH.into())?));
-    Ok(access)
+/// Reads the settings of `source`, without a service account's token and `KUBE_APISERVER`.
+pub(crate) fn read_access(
+    config: &Kubernetes,
+    source: &ConfigSource,
+) -> Result<Option<Access>, ConnectError> {
+    // More than one crypto provider may be linked in. Use the same one as the mesh.
+    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    match source {
+        ConfigSource::None => Ok(None),
+        ConfigSource::Kubeconfig(path) => kubeconfig::read(path)
+            .map(Some)
+            .map_err(|why| ConnectError::Kubeconfig { path: path.clone(), why }),
+        ConfigSource::InCluster => {
+            let host = config.service_host.as_deref().unwrap_or_default();
+            let url = format!("https://{}", join_host_port(host, config.service_port));
+            let mut access = Access::new(parse_url(&url)?);
+            access.config.root_cert_file = Some(CA_PATH.into());
+            Ok(Some(access))
+        }
+    }
 }
 
 /// Builds a client that connects through [`Connectivity`]. It does not retry, because callers have
@@ -134,7 +141,7 @@ pub(crate) fn build_client(
     access.into_client(Sender { client, connectivity: connectivity.clone() })
 }
 
-fn parse_url<T: std::str::FromStr>(text: &str) -> Result<T, ConnectError>
+pub(crate) fn parse_url<T: std::str::FromStr>(text: &str) -> Result<T, ConnectError>
 where
     T::Err: std::fmt::Display,
 {

@@ -40,6 +40,7 @@ mod permission;
 pub mod pod_addresses;
 mod pod_cidr;
 mod pod_names;
+pub mod probe;
 pub mod problem_events;
 pub mod protected;
 pub mod proxy;

@@ -9,7 +9,7 @@ use super::permission::ApiPermission;
 use super::request_stats::StatusChange;
 use super::watch::Outcome;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a request whose response is not essential.
 const OPTIONAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper limit on the `Retry-After` delay that an overloaded server can request.

@@ -62,7 +62,7 @@ pub fn run(mut inputs: Inputs) -> anyhow::Result<Report> {
     other_cni::check(&inputs.config, &mut report);
     let udp_ports = ports::check(inputs, survey.as_ref(), &mut report);
     reachability::check(inputs, &udp_ports, survey.as_ref(), &mut report);
-    api_server::check(inputs, &mut report);
+    runtime.block_on(api_server::check(&inputs.config, &mut report));
     add_limits(inputs, &mut report);
     report.sort();
     Ok(report)
@@ -91,9 +91,6 @@ fn add_limits(inputs: &Inputs, report: &mut Report) {
     let Inputs { config, running, .. } = inputs;
     if running.as_ref().is_some_and(|running| running.mtu != config.mtu) {
         report.add_limit("whether the paths between the nodes carry the new MTU: `agent test`");
-    }
-    if config.kubernetes.kubeconfig.is_some() && config.kubernetes.server.is_none() {
-        report.add_limit("whether the API server in KUBECONFIG can be reached");
     }
     if config.fast_path {
         report.add_limit("whether the kernel accepts the fast path's eBPF programs");

@@ -31,6 +31,10 @@ const DIRECTORIES: [(&str, Option<&str>); 5] = [
     ("OLD_CNI_CONF_DIR", None),
     ("OLD_CNI_BIN_DIR", None),
 ];
+/// The cluster's CA certificate, which Kubernetes publishes in every namespace.
+const CA_VOLUME: &str = r#"{"name":"ca","configMap":{"name":"kube-root-ca.crt","optional":true}}"#;
+const CA_MOUNT: &str =
+    r#"{"name":"ca","mountPath":"/var/run/secrets/kubernetes.io/serviceaccount","readOnly":true}"#;
 
 /// What the user's options determine in the temporary pods.
 pub(super) struct PodTemplate<'a> {
@@ -154,7 +158,7 @@ fn host_directories(settings: &[(String, String)]) -> Vec<&str> {
 fn job_manifest(run_id: &str, node: &str, template: &PodTemplate<'_>) -> String {
     let PodTemplate { image, pull_secret, directories } = template;
     let secrets = pull_secret.map(|name| format!(r#"{{"name":{name:?}}}"#)).unwrap_or_default();
-    let (mut volumes, mut mounts) = (Vec::new(), Vec::new());
+    let (mut volumes, mut mounts) = (vec![CA_VOLUME.to_owned()], vec![CA_MOUNT.to_owned()]);
     for (index, path) in directories.iter().enumerate() {
         volumes.push(format!(r#"{{"name":"dir{index}","hostPath":{{"path":{path:?}}}}}"#));
         mounts.push(format!(r#"{{"name":"dir{index}","mountPath":{path:?},"readOnly":true}}"#));
