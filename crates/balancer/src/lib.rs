@@ -44,3 +44,4 @@ mod wakeup;
 pub use handle::{Balancer, BalancerInputs, remove};
 pub use host::supports_dup;
 pub use leftovers::{ReportLeftovers, was_on};
+pub use settings::check_variables;

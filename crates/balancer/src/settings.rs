@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use weft_bgp::{BfdConfig, PeerConfig};
 use weft_config::{AddressRange, LoadBalancerConfig};
-use weft_proto::api::Reason;
+use weft_proto::api::{Condition, Reason};
 
 use crate::objects::oldest_first;
 use crate::problem::{Problem, Subject};
@@ -122,6 +122,12 @@ impl Settings {
     pub(crate) fn uses_bgp(&self, pool: &Pool) -> bool {
         self.routers.keys().any(|name| pool.announces_to(name))
     }
+}
+
+/// Returns the conditions that an agent would report for its `LOAD_BALANCER*` variables.
+pub fn check_variables(config: &LoadBalancerConfig, pod_cidrs: &[IpNet]) -> Vec<Condition> {
+    let settings = Settings::validate(config, &Objects::default(), pod_cidrs, &ValidSpecs::new());
+    settings.problems.into_iter().map(|problem| problem.condition).collect()
 }
 
 fn check_pool(

@@ -97,9 +97,13 @@ fn read_inputs(args: &PreflightArgs, env: &dyn Env, flags: &Flags) -> Result<Inp
     }
     let mut config = parse(&env, flags)?;
     let (mut running, mut is_running_assumed) = (None, false);
+    let mut ledger_cidrs = Vec::new();
     if weft_api::find_running_agent(config.http_addr, &config.run_dir).is_some() {
         let report = running_config::fetch(&config);
         is_running_assumed = report.is_none();
+        if !is_running_assumed {
+            ledger_cidrs = running_config::fetch_pod_cidrs(&config).unwrap_or_default();
+        }
         let report = report.unwrap_or_default();
         let settings = running_config::explicit_values(&report);
         running = running_config::parse_alone(&settings, &config.node_name).ok();
@@ -119,6 +123,7 @@ fn read_inputs(args: &PreflightArgs, env: &dyn Env, flags: &Flags) -> Result<Inp
         nodes: nodes.iter().map(|node| (node.name.clone(), node.address)).collect(),
         timeout: Duration::from_secs(args.timeout.into()),
         cluster_cidrs: parse_cidrs(&args.cluster_cidr)?,
+        ledger_cidrs,
         service_cidrs: parse_cidrs(&args.service_cidr)?,
     })
 }

@@ -1,8 +1,10 @@
 //! Reads the running agent's configuration for commands that would otherwise see only the caller's
 //! environment, which lacks what systemd passes to the agent and what the agent has discovered.
 
+use ipnet::IpNet;
 use serde_json::Value;
 use weft_config::{Config, ConfigErrors, Endpoint, Flags, MapEnv, VARS};
+use weft_proto::api::Status;
 use weft_proto::names::TOKEN_FILE;
 
 use crate::client::Client;
@@ -14,11 +16,21 @@ const IGNORED_SOURCES: [&str; 7] =
 
 /// Returns the configuration report of the local agent, if it responds.
 pub(crate) fn fetch(config: &Config) -> Option<Value> {
+    connect(config)?.get_json("/v1/config").ok()
+}
+
+/// Returns the pod CIDRs of the local agent's cluster, if the agent responds and has joined one.
+pub(crate) fn fetch_pod_cidrs(config: &Config) -> Option<Vec<IpNet>> {
+    let status: Status = connect(config)?.get_json("/v1/status").ok()?;
+    (!status.node.cluster.is_empty()).then_some(status.ipam.ranges)
+}
+
+fn connect(config: &Config) -> Option<Client> {
     if !config.run_dir.join(TOKEN_FILE).exists() {
         return None;
     }
     let endpoint = Endpoint { http_addr: config.http_addr, run_dir: config.run_dir.clone() };
-    Client::new(endpoint).get_json("/v1/config").ok()
+    Some(Client::new(endpoint))
 }
 
 /// Returns the running agent's configuration report, unless the caller's settings differ from it.

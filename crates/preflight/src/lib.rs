@@ -9,6 +9,7 @@ mod kernel;
 mod other_cni;
 mod pod_cidr;
 mod ports;
+mod ranges;
 mod reachability;
 mod report;
 
@@ -39,6 +40,8 @@ pub struct Inputs {
     pub timeout: Duration,
     /// The pod CIDRs in the configuration of Kubernetes.
     pub cluster_cidrs: Vec<IpNet>,
+    /// The pod CIDRs that the running agent reports, including those from `agent grow`.
+    pub ledger_cidrs: Vec<IpNet>,
     /// The service CIDRs of Kubernetes.
     pub service_cidrs: Vec<IpNet>,
 }
@@ -59,6 +62,7 @@ pub fn run(mut inputs: Inputs) -> anyhow::Result<Report> {
     kernel::check(&inputs.config, &mut report);
     let survey = host::check(inputs, &mut report);
     runtime.block_on(pod_cidr::check(inputs, &mut report));
+    ranges::check(inputs, &mut report);
     other_cni::check(&inputs.config, &mut report);
     let udp_ports = ports::check(inputs, survey.as_ref(), &mut report);
     reachability::check(inputs, &udp_ports, survey.as_ref(), &mut report);

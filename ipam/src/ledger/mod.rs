@@ -33,7 +33,9 @@ mod snapshot;
 mod space;
 
 pub use execute::check_range;
-pub use networks::{MAX_NETWORK_USERS, MAX_NETWORKS, Network, check_network_name};
+pub use networks::{
+    MAX_NETWORK_USERS, MAX_NETWORKS, Network, check_inside_ranges, check_network_name,
+};
 pub use snapshot::{NetworkV2, SnapshotError, SnapshotV1, SnapshotV2};
 
 use crate::net::{Span, from_number, to_number};

@@ -26,6 +26,15 @@ const MAX_USER_NAME_LEN: usize = 80;
 /// Minimum number of host bits of an isolated subnet, which has up to three unusable addresses.
 const MIN_ISOLATED_SUBNET_BITS: u8 = 3;
 
+/// Checks that a network's subnet is inside a pod CIDR. The error is a phrase that follows the
+/// subnet.
+pub fn check_inside_ranges(subnet: &IpNet, ranges: &[IpNet]) -> Result<(), String> {
+    if ranges.iter().any(|range| range.contains(subnet)) {
+        return Ok(());
+    }
+    Err(format!("is not inside the pod CIDR {}", format_ranges(ranges)))
+}
+
 /// The ledger's record of a named network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
@@ -177,8 +186,8 @@ impl Ledger {
     /// Returns why a new network cannot have this subnet, as a phrase that follows the subnet.
     fn subnet_conflict(&self, subnet: &IpNet) -> Option<String> {
         let span = Span::of(subnet);
-        if !self.ranges.iter().any(|range| range.contains(subnet)) {
-            return Some(format!("is not inside the pod CIDR {}", format_ranges(&self.ranges)));
+        if let Err(why) = check_inside_ranges(subnet, &self.ranges) {
+            return Some(why);
         }
         for (name, network) in self.networks() {
             if let Some(other) = network.subnets.iter().find(|net| Span::of(net).overlaps(span)) {

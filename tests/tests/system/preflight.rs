@@ -5,7 +5,7 @@ use std::process::Output;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use weft_tests::{Cluster, Node, Result};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 /// Long enough that nodes under load meet each other's probes.
 const PROBE_TIMEOUT: &str = "--timeout=8";
@@ -228,4 +228,25 @@ fn invalid_settings_are_rejected() -> Result {
         ensure!(is_rejected && error.contains(expected), "{argument}: {status}: {error}");
     }
     Ok(())
+}
+
+#[test]
+fn ranges_and_the_api_server_are_checked_as_by_the_agent() -> Result {
+    let cluster = Cluster::builder().nodes(1).range("10.244.0.0/16").kubernetes().start()?;
+    let node = cluster.node(1);
+    let with = |setting: &str| preflight(node, &["--set", setting]);
+    let fixed = "FIXED_ADDRESS_RANGES=db=10.47.255.0/24";
+    with(fixed)?.expect("ranges", "failed", &["not inside the pod CIDR 10.244.0.0/16"])?;
+    with("LOAD_BALANCER_RANGE=10.244.9.0/24")?.expect("ranges", "failed", &["overlaps the pod"])?;
+    with("LOAD_BALANCER_RANGE=192.0.2.240-250")?.expect("ranges", "warning", &["BGP"])?;
+    let valid = with("LOAD_BALANCER_RANGE=172.31.117.200-202")?;
+    valid.expect("ranges", "ok", &[])?;
+    valid.expect("api-server", "ok", &[])?;
+    // The port accepts connections, but does not speak TLS.
+    let server = format!("KUBE_APISERVER=https://{}", cluster.api()?.address());
+    with(&server)?.expect("api-server", "failed", &["correct KUBE_APISERVER"])?;
+
+    node.request("POST", "/v1/ranges", br#"{"range": "10.47.0.0/16"}"#)?;
+    wait_until("the new pod CIDR", WAIT_TIMEOUT, || Ok(node.status()?.ipam.ranges.len() == 2))?;
+    with(fixed)?.expect("ranges", "ok", &["10.47.0.0/16"])
 }
