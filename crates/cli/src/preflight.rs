@@ -1,5 +1,6 @@
 //! `agent preflight`: combines the settings to check, runs the checks, and prints their results.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
@@ -7,6 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use ipnet::IpNet;
+use weft_commands::files::read_files;
+use weft_commands::helm_values::HelmValues;
 use weft_commands::{EX_USAGE, MAX_PREFLIGHT_NODES, PreflightArgs};
 use weft_config::{Config, Env, Flags, VARS};
 use weft_preflight::{Inputs, ProbeNeeds, Verdict};
@@ -19,7 +22,7 @@ const EXIT_UNKNOWN: u8 = 2;
 /// An environment in which some variables have other values.
 struct Overlay<'a> {
     base: &'a dyn Env,
-    values: Flags,
+    values: BTreeMap<String, String>,
 }
 
 impl Env for Overlay<'_> {
@@ -28,7 +31,9 @@ impl Env for Overlay<'_> {
     }
 
     fn names(&self) -> Vec<String> {
-        self.base.names()
+        let inherited =
+            self.base.names().into_iter().filter(|name| !self.values.contains_key(name));
+        inherited.chain(self.values.keys().cloned()).collect()
     }
 
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -89,11 +94,18 @@ fn read_inputs(args: &PreflightArgs, env: &dyn Env, flags: &Flags) -> Result<Inp
         nodes.iter().all(|node| node.address.is_ipv4() == nodes[0].address.is_ipv4()),
         "the addresses in --nodes must all be IPv4 or all be IPv6"
     );
-    let mut env = Overlay { base: env, values: Flags::new() };
+    let helm = HelmValues::parse(&read_files(&args.values, false)?)?;
+    let mut env = Overlay { base: env, values: helm.env.clone() };
+    for (name, value) in helm.env {
+        // An alias in the file must also override the running agent's value.
+        if let Some(name) = canonical_name(&name).filter(|_| !value.is_empty()) {
+            env.values.entry(name.to_owned()).or_insert(value);
+        }
+    }
     for (name, value) in &args.set {
-        let var = VARS.iter().find(|var| var.name == name || var.aliases.contains(&name.as_str()));
-        let var = var.with_context(|| format!("--set: {name} is not a setting of weft"))?;
-        env.values.insert(var.name, value.clone());
+        let name = canonical_name(name)
+            .with_context(|| format!("--set: {name} is not a setting of weft"))?;
+        env.values.insert(name.to_owned(), value.clone());
     }
     let mut config = parse(&env, flags)?;
     let (mut running, mut is_running_assumed) = (None, false);
@@ -110,12 +122,13 @@ fn read_inputs(args: &PreflightArgs, env: &dyn Env, flags: &Flags) -> Result<Inp
         // The caller's environment lacks what systemd passes to the agent.
         let missing: Flags =
             settings.into_iter().filter(|(name, _)| env.get(name).is_none()).collect();
-        env.values.extend(missing);
+        env.values.extend(missing.into_iter().map(|(name, value)| (name.to_owned(), value)));
         config = parse(&env, flags)?;
         for config in running.iter_mut().chain([&mut config]) {
             running_config::adopt_discovered(config, &report);
         }
     }
+    config.warnings.extend(helm.warnings);
     Ok(Inputs {
         config,
         running,
@@ -126,6 +139,11 @@ fn read_inputs(args: &PreflightArgs, env: &dyn Env, flags: &Flags) -> Result<Inp
         ledger_cidrs,
         service_cidrs: parse_cidrs(&args.service_cidr)?,
     })
+}
+
+/// Returns the name of the setting that has this name or alias.
+fn canonical_name(name: &str) -> Option<&'static str> {
+    VARS.iter().find(|var| var.name == name || var.aliases.contains(&name)).map(|var| var.name)
 }
 
 fn parse(env: &dyn Env, flags: &Flags) -> Result<Config> {

@@ -6,6 +6,7 @@
 mod commands;
 pub mod files;
 pub mod flow_layout;
+pub mod helm_values;
 pub mod help;
 pub mod names;
 #[allow(missing_docs, reason = "clap would show the comments as help")]

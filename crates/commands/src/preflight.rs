@@ -1,6 +1,7 @@
 //! The options of `preflight`.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use clap::{Args, value_parser};
 
@@ -14,6 +15,9 @@ pub struct PreflightArgs {
     /// Check with this value of a setting, such as ENCRYPTION=require; can be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_setting)]
     pub set: Vec<(String, String)>,
+    /// Check with the settings in this Helm values file; can be repeated, and --set overrides it
+    #[arg(short = 'f', long, value_name = "FILE")]
+    pub values: Vec<PathBuf>,
     /// Also test the UDP ports between these nodes (at most 16); run the same command on all of
     /// them at the same time
     #[arg(long, value_name = "[NAME=]ADDRESS,...", value_delimiter = ',', value_parser = parse_node)]

@@ -62,7 +62,8 @@ impl Invocation {
                 ("flows", "--node") | ("flows" | "trace", "-n" | "--namespace") => {
                     parsed.arguments.push(word.clone());
                 }
-                ("policy" | "import-metallb", "-f" | "--filename") => {
+                ("policy" | "import-metallb", "-f" | "--filename")
+                | ("preflight", "-f" | "--values") => {
                     parsed.files.push(take_value());
                 }
                 ("policy" | "import-metallb", "-R" | "--recursive") => {

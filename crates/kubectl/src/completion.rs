@@ -21,6 +21,7 @@ const FILE_FLAGS: &[&str] = &[
     "--filename",
     "--kubeconfig",
     "--kuberc",
+    "--values",
 ];
 /// Keeps an unreachable cluster from blocking the shell.
 const REQUEST_TIMEOUT_FLAG: &str = "--request-timeout=2s";

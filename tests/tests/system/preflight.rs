@@ -250,3 +250,17 @@ fn ranges_and_the_api_server_are_checked_as_by_the_agent() -> Result {
     wait_until("the new pod CIDR", WAIT_TIMEOUT, || Ok(node.status()?.ipam.ranges.len() == 2))?;
     with(fixed)?.expect("ranges", "ok", &["10.47.0.0/16"])
 }
+
+#[test]
+fn a_helm_values_file_supplies_the_settings() -> Result {
+    let cluster = Cluster::builder().nodes(1).stopped().start()?;
+    let path = cluster.directory().join("values.yaml");
+    let values = "env: {WEAVE_MTU: 9000, TZ: UTC, ENCRYPTON: prefer, UPLINK: {valueFrom: {}}}";
+    std::fs::write(&path, values)?;
+    let file = format!("--values={}", path.display());
+    let outcome = preflight(cluster.node(1), &[&file])?;
+    outcome.expect("uplink", "failed", &["MTU is set to 9000"])?;
+    outcome.expect("settings", "warning", &["ENCRYPTON"])?;
+    outcome.expect("settings", "warning", &["env.UPLINK is not read"])?;
+    preflight(cluster.node(1), &["--set=MTU=1400", &file])?.expect("uplink", "ok", &["1400"])
+}

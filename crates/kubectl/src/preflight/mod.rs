@@ -4,17 +4,20 @@
 
 mod jobs;
 
+use std::io::Write;
 use std::net::IpAddr;
-use std::process::{Output as ProcessOutput, Stdio};
+use std::process::{Command, Output as ProcessOutput, Stdio};
 use std::thread;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use weft_commands::files::{bundle, read_files};
+use weft_commands::helm_values::HelmValues;
 use weft_commands::terminal::{color_verdicts, use_color};
 use weft_commands::{EX_USAGE, MAX_PREFLIGHT_NODES, Output, PreflightArgs, Ticker, short_name};
 
 use crate::agents::{AgentPod, Agents, parse_rows};
 use crate::arguments::Invocation;
-use crate::kubectl::{Kubectl, read_output, read_output_quietly};
+use crate::kubectl::{Kubectl, read_output, read_output_quietly, spawn};
 use jobs::{Jobs, PodTemplate};
 
 const DEFAULT_NAMESPACE: &str = "kube-system";
@@ -36,6 +39,8 @@ struct Runner<'a> {
     kubectl: &'a Kubectl,
     /// The agent's arguments, without the list of nodes.
     arguments: Vec<String>,
+    /// The values files. They go to the agent's stdin, because the API server may log arguments.
+    input: Option<Vec<u8>>,
     has_all_nodes: bool,
 }
 
@@ -46,6 +51,12 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
         args.set.iter().all(|(name, _)| !name.ends_with("PASSWORD")),
         "leave out the cluster key: no check needs it, and the API server may log the arguments"
     );
+    let files = read_files(&invocation.files, false)?;
+    let HelmValues { env, mut directories, .. } = HelmValues::parse(&files)?;
+    // An agent's pod mounts the host's directories at other paths.
+    directories.retain(|name, _| image.is_some() && args.set.iter().all(|(set, _)| set != name));
+    let settings: Vec<_> =
+        env.into_iter().chain(directories.clone()).chain(args.set.clone()).collect();
     let agents = match image {
         Some(_) => None,
         None => Some(Agents::discover(kubectl, namespace.as_deref()).map_err(|error| {
@@ -53,8 +64,13 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
         })?),
     };
     let nodes = list_nodes(kubectl, invocation.node.as_deref())?;
-    let arguments = agent_arguments(invocation, args);
-    let runner = Runner { kubectl, arguments, has_all_nodes: invocation.node.is_none() };
+    let mut arguments = agent_arguments(invocation, args);
+    arguments.extend(directories.iter().map(|(name, path)| format!("--set={name}={path}")));
+    let input = (!files.is_empty()).then(|| bundle(&files));
+    if input.is_some() {
+        arguments.push("--values=-".to_owned());
+    }
+    let runner = Runner { kubectl, arguments, input, has_all_nodes: invocation.node.is_none() };
     let progress = Ticker::start_on_terminal("checking the nodes");
     let mut results = Vec::new();
     for group in split_into_groups(&nodes) {
@@ -68,7 +84,7 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
         } else if let Some(image) = image {
             let namespace = namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
             let pull_secret = invocation.image_pull_secret.as_deref();
-            let template = PodTemplate::new(image, pull_secret, &args.set)?;
+            let template = PodTemplate::new(image, pull_secret, &settings)?;
             let jobs = Jobs::create(kubectl, namespace, &template, &names)?;
             results.extend(runner.check(group, jobs.wait_for_pods(&names)?)?);
         }
@@ -169,9 +185,9 @@ impl Runner<'_> {
         let exec = &|index: usize| match &pods[index] {
             Err(why) => Ok(Err(why.clone())),
             Ok(pod) => {
-                let mut command = pod.exec(self.kubectl, false);
-                command.args(&self.arguments).args(flag(index)).stdin(Stdio::null());
-                interpret(&command.output().context("cannot run kubectl")?)
+                let mut command = pod.exec(self.kubectl, self.input.is_some());
+                command.args(&self.arguments).args(flag(index));
+                interpret(&run_with_input(command, self.input.as_deref().unwrap_or_default())?)
             }
         };
         thread::scope(|scope| {
@@ -195,6 +211,17 @@ fn nodes_flag(nodes: &[Node], addresses: &[Option<IpAddr>], index: usize) -> Opt
     (list.len() > 1 || nodes.len() == 1).then(|| format!("--nodes={}", list.join(",")))
 }
 
+fn run_with_input(mut command: Command, input: &[u8]) -> Result<ProcessOutput> {
+    let mut child =
+        spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+    let mut stdin = child.stdin.take().context("no stdin")?;
+    thread::scope(|scope| {
+        // If kubectl does not read its input, its exit code and its output say why.
+        scope.spawn(move || stdin.write_all(input));
+        child.wait_with_output().context("cannot run kubectl")
+    })
+}
+
 fn interpret(output: &ProcessOutput) -> Result<NodeResult> {
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -204,6 +231,9 @@ fn interpret(output: &ProcessOutput) -> Result<NodeResult> {
         Some(EX_USAGE) if errors.contains("unrecognized subcommand") => {
             Err("this version of the agent has no preflight: pass a newer image with --image"
                 .into())
+        }
+        Some(EX_USAGE) if errors.contains("unexpected argument '--values") => {
+            Err("this version of the agent cannot read a values file: use --set".into())
         }
         Some(EX_USAGE) => bail!("{errors}"),
         Some(code) if code == 0 || code <= EXIT_UNKNOWN && !stdout.is_empty() => Ok((code, stdout)),

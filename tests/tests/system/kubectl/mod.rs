@@ -288,3 +288,19 @@ fn it_forwards_a_port_to_the_web_ui_and_leaves_nothing_running() -> Result {
     }
     cluster.expect_rejection(&["ui", "now"], "usage")
 }
+
+#[test]
+fn preflight_sends_a_values_file_to_each_agent_on_stdin() -> Result {
+    let cluster = MockCluster::new()?;
+    let values = "env: {MTU: 1400, PASSWORD: secret}\ncni: {confDir: /host/only}";
+    cluster.set("values.yaml", values)?;
+    cluster.set("nodes", "n2|192.0.2.2\nn3|192.0.2.3\n")?;
+    cluster.set("agent", r#"case "$*" in "exec -i "*--values=-*) cat ;; esac"#)?;
+    let path = cluster.0.join("values.yaml").display().to_string();
+    let (code, text) = cluster.weft(&["preflight", "-f", &path])?;
+    ensure!(code == Some(0) && text.starts_with(&format!("== n2 n3\n{values}")), "{text}");
+    let calls = cluster.calls()?;
+    ensure!(!calls.contains("secret") && !calls.contains("/host/only"), "{calls}");
+    cluster.set("values.yaml", "MTU=1400")?;
+    cluster.expect_rejection(&["preflight", "--values", &path], "is not a values file")
+}
