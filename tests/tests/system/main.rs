@@ -9,6 +9,7 @@ mod churn;
 mod cluster_status;
 mod cni;
 mod cni_networks;
+mod compatibility;
 mod container;
 mod datapath;
 mod dead_links;
