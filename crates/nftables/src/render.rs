@@ -154,7 +154,7 @@ mod tests {
         w.attr_str(NFTA_RULE_CHAIN, "forward");
         w.attr(NFTA_RULE_HANDLE, &7_u64.to_be_bytes());
         w.nest(NFTA_RULE_EXPRESSIONS, |w| {
-            w.raw(&built.notrack().verdict(NFT_JUMP, Some("clamp")).build())
+            w.raw(&built.notrack().verdict(NFT_JUMP, Some("clamp")).build());
         });
         assert_eq!(
             format_rule("inet weft", w.bytes()).unwrap(),

@@ -368,7 +368,7 @@ pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), Ne
             Edit::ResetAcceptChain(family) => {
                 batch.add_in_family(NFT_MSG_NEWCHAIN, NLM_F_CREATE, *family, write_accept_chain);
                 batch.add_in_family(NFT_MSG_DELRULE, 0, *family, |w| {
-                    w.attr_str(NFTA_RULE_CHAIN, ACCEPT_CHAIN)
+                    w.attr_str(NFTA_RULE_CHAIN, ACCEPT_CHAIN);
                 });
             }
             Edit::DeleteAcceptChain(family) => {

@@ -115,7 +115,7 @@ impl Rule {
             w.attr_be32(NFTA_PAYLOAD_SREG, REG);
             match base {
                 NFT_PAYLOAD_NETWORK_HEADER => {
-                    w.attr_be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR)
+                    w.attr_be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
                 }
                 NFT_PAYLOAD_TRANSPORT_HEADER => {
                     w.attr_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);

@@ -69,18 +69,18 @@ impl<'a> Decoder<'a> {
     fn add(&mut self, expression: Expression<'a>) {
         match expression {
             Expression::Load { field, dreg } => {
-                self.set(dreg, Register::Field { field, mask: None })
+                self.set(dreg, Register::Field { field, mask: None });
             }
             Expression::Immediate { value, dreg } => self.set(dreg, Register::Constant(value)),
             Expression::Bitwise { sreg, dreg, mask, xor } => {
-                self.set(dreg, self.apply_mask(sreg, mask, xor))
+                self.set(dreg, self.apply_mask(sreg, mask, xor));
             }
             Expression::Cmp { sreg, op, value } => self.add_comparison(sreg, op, value),
             Expression::Range { sreg, negated, from, to } => {
-                self.add_range(sreg, negated, from, to)
+                self.add_range(sreg, negated, from, to);
             }
             Expression::Lookup { set, sreg, dreg, negated } => {
-                self.add_lookup(&set, sreg, dreg, negated)
+                self.add_lookup(&set, sreg, dreg, negated);
             }
             Expression::Store { field, sreg } => {
                 let value = match self.get(sreg) {
@@ -94,10 +94,10 @@ impl<'a> Decoder<'a> {
             // The update fails if the set is full, or if the element's limit says so.
             Expression::Dynset { set } => self.rule.add_unknown(&format!("update @{set}")),
             Expression::Counter { packets } => {
-                self.rule.statements.push(format!("counter packets {packets}"))
+                self.rule.statements.push(format!("counter packets {packets}"));
             }
             Expression::NamedCounter { name } => {
-                self.rule.statements.push(format!("counter name {name:?}"))
+                self.rule.statements.push(format!("counter name {name:?}"));
             }
             Expression::Verdict { code, chain } => match code {
                 NF_ACCEPT => self.end_with(Verdict::Accept),
@@ -111,7 +111,7 @@ impl<'a> Decoder<'a> {
             Expression::Snat => self.end_with(Verdict::Snat),
             Expression::Dnat => self.end_with(Verdict::Dnat),
             Expression::XtMatch { name, revision, info } => {
-                self.rule.add_xt_match(&name, revision, info)
+                self.rule.add_xt_match(&name, revision, info);
             }
             Expression::XtTarget { name } => self.rule.add_xt_target(&name),
             Expression::Other { name } => match name.as_str() {
