@@ -10,6 +10,7 @@ pub mod devconf;
 pub mod dump_retry;
 pub mod events;
 pub mod generic;
+pub mod ip_frame;
 pub mod nflog;
 pub mod packet_socket;
 pub mod queue;

@@ -2,7 +2,7 @@
 #![allow(unsafe_code, reason = "there is no safe way to construct a link-layer socket address")]
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
 use nix::errno::Errno;
 use nix::libc::{self, sock_filter, sockaddr_ll};
@@ -14,16 +14,24 @@ use crate::socket_filter::attach_filter;
 
 const BUFFER_BYTES: usize = 2 << 20;
 
-/// A socket that is bound to one interface. It receives one EtherType, and can send any.
+/// A socket that is bound to one interface. It can send any EtherType.
 #[derive(Debug)]
 pub struct PacketSocket(OwnedFd);
 
 impl PacketSocket {
     /// Opens a socket that receives only frames with these bytes, given as offsets and values.
     pub fn open(link: u32, ethertype: u16, required_bytes: &[(u32, u8)]) -> io::Result<Self> {
-        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let fd = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
+        let PacketSender(fd) = PacketSender::open()?;
         attach_filter(fd.as_fd(), &mut build_filter(link, required_bytes))?;
+        Self::bind(fd, link, ethertype)
+    }
+
+    /// Opens a socket that receives all frames, including those for other MACs.
+    pub fn open_unfiltered(link: u32) -> io::Result<Self> {
+        Self::bind(PacketSender::open()?.0, link, libc::ETH_P_ALL as u16)
+    }
+
+    fn bind(fd: OwnedFd, link: u32, ethertype: u16) -> io::Result<Self> {
         // A user namespace does not allow this. The default size only makes bursts lossy.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES);
         let _ = setsockopt(&fd, sockopt::SndBufForce, &BUFFER_BYTES);
@@ -42,6 +50,12 @@ impl PacketSocket {
     /// Returns the next queued frame, if there is one.
     pub fn receive<'a>(&self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
         recv(self.0.as_raw_fd(), buffer, MsgFlags::empty()).ok().map(|len| &buffer[..len])
+    }
+}
+
+impl AsRawFd for PacketSocket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.as_raw_fd()
     }
 }
 
