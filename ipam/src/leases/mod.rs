@@ -333,6 +333,22 @@ impl LeaseTable {
         saturating_u64(self.pool.cooled_count(family, self.cooldown_ms, now_ms.max(self.clock_ms)))
     }
 
+    /// Returns an address of each family that is free and not in its cooldown, without leasing it. It
+    /// prefers those in `current`, and otherwise one that is allocated late.
+    pub fn spare_addresses(&self, current: &[IpAddr], now_ms: u64) -> Vec<IpAddr> {
+        let has_cooled = |stamp: &Stamp| now_ms.saturating_sub(stamp.0) >= self.cooldown_ms;
+        let spare = |family| {
+            let preferred = current.iter().map(|it| to_number(*it)).find(|it| it.0 == family);
+            let number = self.pool.default_pool().spare_address(
+                family,
+                preferred.map(|it| it.1),
+                has_cooled,
+            )?;
+            Some(from_number(family, number))
+        };
+        Family::ALL.into_iter().filter_map(spare).collect()
+    }
+
     /// Returns the number of usable addresses in this node's blocks, whether free, leased or
     /// withheld.
     pub fn owned_count(&self, family: Family) -> u64 {

@@ -135,6 +135,26 @@ impl Pool {
         })
     }
 
+    /// Returns `preferred` if it is free and `has_cooled`, or else the last such address to be allocated
+    /// among the never-used or the freed ones.
+    pub(super) fn spare_address(
+        &self,
+        family: Family,
+        preferred: Option<u128>,
+        has_cooled: impl Fn(&Stamp) -> bool,
+    ) -> Option<u128> {
+        let is_spare = |number: &u128| {
+            self.fresh.first_within(family, *number, *number).is_some()
+                || self.stamps.get(&(family, *number)).is_some_and(&has_cooled)
+        };
+        let mut fresh = self.fresh.by_first.range((family, 0)..=(family, u128::MAX));
+        let mut freed = self.freed.range((family, (0, 0))..=(family, (u64::MAX, u64::MAX)));
+        preferred
+            .filter(is_spare)
+            .or_else(|| fresh.next_back().map(|(_, last)| *last))
+            .or_else(|| freed.rfind(|((_, stamp), _)| has_cooled(stamp)).map(|(_, number)| *number))
+    }
+
     /// Returns all previously used addresses, for rebuilding the pool.
     pub(super) fn all_freed(&self) -> impl Iterator<Item = (Key, Stamp)> + '_ {
         self.stamps.iter().map(|(key, stamp)| (*key, *stamp))

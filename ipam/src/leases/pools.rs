@@ -85,6 +85,11 @@ impl Pools {
         (first <= last).then(|| pool.next_address(family, first, last))?
     }
 
+    /// Returns the free addresses of the default pod network.
+    pub(super) fn default_pool(&self) -> &Pool {
+        &self.default
+    }
+
     /// Returns all previously used addresses.
     pub(super) fn all_freed(&self) -> impl Iterator<Item = (Key, Stamp)> + '_ {
         self.default.all_freed().chain(self.named.all_freed())

@@ -545,6 +545,15 @@ impl IpamService {
         self.addresses(&own_key())
     }
 
+    /// See [`LeaseTable::spare_addresses`]. There are none while this node may not allocate addresses.
+    pub fn spare_addresses(&self, current: &[IpAddr]) -> Vec<IpAddr> {
+        let state = self.lock();
+        if state.gate != AllocationGate::Open || state.leaving != Leaving::No {
+            return Vec::new();
+        }
+        state.table.spare_addresses(current, now_ms())
+    }
+
     /// Returns all leases.
     pub fn leases(&self) -> Vec<LeaseInfo> {
         self.lock().leases.values().cloned().collect()
