@@ -9,7 +9,7 @@ use crate::report::pseudonyms::Pseudonyms;
 use crate::test::evaluate::{Node, Test};
 use crate::test::{Arrivals, Participant, SendResults, dns, probes};
 use crate::trace::{Flow, watch};
-use crate::{Request, Requester};
+use crate::{Request, Requester, nftrace};
 
 /// Parses and validates a request from another node, then serializes it again. Returns `None` if
 /// the request is rejected. The pod CIDR is 10.0.0.0/8.
@@ -67,7 +67,7 @@ pub fn pseudonymize(text: &str) -> String {
 /// table `tap` has marked.
 pub fn trace<'a>(messages: impl Iterator<Item = &'a [u8]>) -> Vec<bool> {
     let device = |index: Option<&[u8]>| index.map(|_| "eth0".to_owned());
-    let events: Vec<_> = messages.filter_map(|message| watch::decode(message, device)).collect();
+    let events: Vec<_> = messages.filter_map(|message| nftrace::decode(message, device)).collect();
     let [from, to] = [1, 2].map(|last| [10, 32, 0, last].into());
     let steps = watch::events_to_steps(
         &events,

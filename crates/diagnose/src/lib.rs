@@ -17,6 +17,7 @@ pub mod inbound;
 pub mod inspect;
 mod kernel;
 mod locate;
+mod nftrace;
 mod relay;
 pub mod report;
 mod request;

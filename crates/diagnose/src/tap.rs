@@ -95,23 +95,31 @@ impl Default for Taps {
     }
 }
 
-/// Runs a tap (a packet capture or trace) on a dedicated thread, because consensus needs the
-/// runtime's threads. The fast path is paused meanwhile, because its packets bypass nftables.
+impl Taps {
+    /// Runs a tap on a dedicated thread, because consensus needs the runtime's threads.
+    pub(crate) fn spawn(&self, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
+        let permit = Arc::clone(&self.0).try_acquire_owned().map_err(|_| {
+            format!("{MAX_TAPS} captures or traces are already running on that node: stop one")
+        })?;
+        let work: Box<dyn FnOnce() + Send> = Box::new(move || {
+            let _permit = permit;
+            work();
+        });
+        let thread = std::thread::Builder::new().name("tap".to_owned()).spawn(work);
+        thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+    }
+}
+
+/// Runs a command's tap. The fast path is paused meanwhile, because its packets bypass nftables.
 pub(crate) fn spawn(
     diagnostics: &Diagnostics,
     work: impl FnOnce() + Send + 'static,
 ) -> Result<(), String> {
-    let permit = Arc::clone(&diagnostics.sessions.taps.0).try_acquire_owned();
-    let permit = permit.map_err(|_| {
-        format!("{MAX_TAPS} captures or traces are already running on that node: stop one")
-    })?;
     let flows = diagnostics.dataplane.flows();
-    let work: Box<dyn FnOnce() + Send> = Box::new(move || {
-        let _held = (permit, flows.pause());
+    diagnostics.sessions.taps.spawn(move || {
+        let _pause = flows.pause();
         work();
-    });
-    let thread = std::thread::Builder::new().name("tap".to_owned()).spawn(work);
-    thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+    })
 }
 
 /// Returns the message for the operator when the kernel rejects the nftables rules of a packet

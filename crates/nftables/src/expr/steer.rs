@@ -21,6 +21,11 @@ impl Rule {
         self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, len, reg)
     }
 
+    /// Matches the big-endian 32-bit number at `offset` from the start of the transport header.
+    pub fn transport_word(self, offset: u32, value: u32) -> Self {
+        self.load_transport(offset, 4).equals(REG, &value.to_be_bytes())
+    }
+
     /// Matches the byte at `offset` from the start of the transport header.
     pub fn transport_byte(self, offset: u32, value: u8) -> Self {
         self.load_transport(offset, 1).equals(REG, &[value])

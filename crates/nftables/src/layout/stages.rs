@@ -101,6 +101,8 @@ stages! {
     ServicePreroutingTranslated: SERVICES, "prerouting-translated", Filter, PRE_ROUTING, DNAT + 1;
     /// Runs after the reverse path checks and the marks of other software, and before routing.
     BalancerRouting: BALANCER, "routing", Filter, PRE_ROUTING, 500;
+    /// Sees the addresses and the mark by which a packet is routed.
+    TapRouting: TAP, "routing", Filter, PRE_ROUTING, 1000;
 
     /// Protects the ports of the mesh and the tunnels.
     Input: NFT_TABLE, "arriving", Filter, LOCAL_IN, RAW;
@@ -111,6 +113,8 @@ stages! {
     /// Sees packets for a local socket, after all other rules.
     TapDelivered: TAP, "delivered", Filter, LOCAL_IN, 1000;
 
+    /// Sees routed packets before any rule can drop them.
+    TapForwarding: TAP, "forwarding", Filter, FORWARD, -1000;
     /// Runs before the rules that select flows for the fast path.
     DnsForward: DNS, "forward", Filter, FORWARD, -160;
     /// The data plane's filter.
