@@ -203,6 +203,8 @@ impl StatusBackend for StartingBackend {
             services: None,
             load_balancer: None,
             multicast: None,
+            canary: None,
+            awaited_checks: Vec::new(),
             table_repairs: [].into(),
             kubernetes: self.kube.as_ref().map(|kube| kube.status(None)),
             policy: None,

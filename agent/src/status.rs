@@ -119,6 +119,8 @@ impl StatusReporter {
             overlay,
             encryption,
             policy: self.policy.policy_status(),
+            canary: None,
+            awaited_checks: Vec::new(),
             services: None,
             load_balancer: None,
             multicast: None,

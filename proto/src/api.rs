@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attachment::AttachmentKey;
 
+pub mod canary;
 pub mod cluster;
 pub mod dns;
 pub mod flows;
@@ -287,6 +288,13 @@ pub struct Status {
     /// Probes through the overlay.
     #[serde(default)]
     pub overlay: OverlayStatus,
+    /// Connections along the paths of pods. Absent while the agent starts, and in older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<canary::CanaryStatus>,
+    /// The checks that passed before the agent's settings or version changed, but not since. The agent
+    /// fails its readiness probe while there are any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub awaited_checks: Vec<String>,
     /// Encryption of pod traffic between nodes. Absent if encryption is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionStatus>,

@@ -1,6 +1,7 @@
 //! Names, numbers and limits that are shared between components.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::Family;
@@ -9,8 +10,13 @@ use crate::Family;
 pub const MESH_PORT: u16 = 6783;
 /// UDP port of VXLAN. Same number as Weave Net's fast datapath port.
 pub const VXLAN_PORT: u16 = 6784;
-/// UDP port that echoes overlay probes. It is bound only to the node's own overlay address.
+/// UDP port that echoes overlay probes. It is bound only to the node's own overlay address. The canary
+/// answers TCP and UDP on the same port of its address.
 pub const PROBE_PORT: u16 = 6785;
+/// Source ports of the canary's first attempts. They are above Linux's default ephemeral ports.
+pub const CANARY_PORTS: RangeInclusive<u16> = 61_000..=62_999;
+/// Source ports of the canary's retries.
+pub const CANARY_RETRY_PORTS: RangeInclusive<u16> = 63_000..=64_999;
 /// The TCP discard port. Nodes and pods rarely listen on it, so their kernel replies with a reset.
 pub const CLOSED_PORT: u16 = 9;
 /// UDP port of WireGuard between the nodes.
@@ -65,6 +71,10 @@ pub const VXLAN: &str = "weft-vx";
 pub const WIREGUARD: &str = "wg-weft";
 /// Name prefix of every host-side veth.
 pub const VETH_PREFIX: &str = "weft";
+/// Name of the canary's host-side veth. Firewall rules for `weft*` match it, as they match a pod's.
+pub const CANARY_VETH: &str = "weft-canary";
+/// Name of the canary's own end of that veth pair.
+pub const CANARY_POD_VETH: &str = "weft-canary-pod";
 /// Device group of all host-side veths. Rules use it to match traffic from pods.
 pub const POD_GROUP: u32 = 0x7765_6601;
 /// weft's value for `rtm_protocol` and `nda_protocol`. The reconciler uses it to recognize its own

@@ -13,6 +13,7 @@ use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Mess
 use weft_proto::id::{BootstrapId, ClusterId, NodeId, RaftId, RequestId};
 use weft_proto::ledger::{Block, Command, Isolation, Op, Outcome, Rejection};
 use weft_proto::wire::bgp::*;
+use weft_proto::wire::canary::*;
 use weft_proto::wire::dns::*;
 use weft_proto::wire::multicast::*;
 use weft_proto::wire::v1::*;
@@ -262,6 +263,8 @@ fn all() -> Vec<(String, String)> {
     }
     golden.add("takeover_reply", &TakeoverReply { json: b"{}".to_vec() });
     golden.add("takeover_probe", &TakeoverProbe { json: b"{}".to_vec() });
+    golden.add("canary_query", &CanaryQuery { json: b"{}".to_vec() });
+    golden.add("canary_reply", &CanaryReply { json: b"{}".to_vec() });
     golden.add("diagnose_ask", &DiagnoseQuery { json: b"{}".to_vec() });
     golden.add("diagnose_reply", &DiagnoseReply { json: b"{}".to_vec() });
     golden.0

@@ -34,7 +34,7 @@ impl Capabilities {
     /// Parses a node's capabilities. Returns `None` while its agent is starting, because the rules
     /// of the previous run are then still in effect.
     pub(crate) fn read(record: &NodeRecord) -> Option<Self> {
-        let has = |name: &str| record.capabilities().any(|own| own == name);
+        let has = |name: &str| record.has_capability(name);
         (!record.overlay.is_empty() && !has(STARTING)).then(|| Self {
             returns_replies: has(RETURNS_REPLIES),
             lacks_dup: has(LACKS_DUP),
@@ -77,6 +77,24 @@ impl Capabilities {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Released agents reject a record whose version is longer than 64 bytes.
+    #[test]
+    fn all_capabilities_together_fit_into_a_record() {
+        let (lacks_default_route, checks_reverse_path) = ([true; 2], [true; 2]);
+        let all = Capabilities {
+            returns_replies: true,
+            lacks_dup: true,
+            lacks_default_route,
+            checks_reverse_path,
+        };
+        let mut record =
+            NodeRecord { software: env!("CARGO_PKG_VERSION").into(), ..NodeRecord::default() };
+        record.set_capabilities(
+            &[&weft_proto::wire::v1::VERSION_CAPABILITIES[..], &all.names()].concat(),
+        );
+        assert!(record.software.len() <= 64, "{}", record.software);
+    }
 
     #[test]
     fn capabilities_pass_through_the_record_and_leave_the_version_readable() {

@@ -1,6 +1,7 @@
 //! Parses environment variables and flags into the agent's effective configuration, and records the
 //! source of each setting. Does not bind sockets or keep files open.
 
+mod canary;
 mod env;
 mod error;
 pub mod fingerprint;
@@ -29,6 +30,7 @@ use ipnet::IpNet;
 use serde::Serialize;
 use tracing_subscriber::filter::Targets;
 
+pub use canary::SkippedChecks;
 pub use env::{Env, MapEnv, ProcessEnv, read_settings_file};
 pub use error::{ConfigError, ConfigErrors};
 pub use fingerprint::fingerprint;
@@ -203,6 +205,10 @@ pub struct Config {
     /// Whether to send packets through a third node when a tunnel fails, and to relay for other
     /// nodes.
     pub detours: bool,
+    /// The checks that the canary does not run.
+    pub canary_skip: SkippedChecks,
+    /// Whether readiness waits for what worked before a change of the settings or the version.
+    pub rollout_gate: bool,
     /// Whether pod traffic between nodes is encrypted.
     pub encryption: EncryptionMode,
     /// UDP port for encrypted traffic.
@@ -542,6 +548,8 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         vxlan_port,
         direct_routing,
         detours,
+        canary_skip: r.get("CANARY_SKIP", SkippedChecks::default(), SkippedChecks::parse),
+        rollout_gate: r.keyword("ROLLOUT_GATE", SWITCH),
         encryption,
         encryption_port: r.get("ENCRYPTION_PORT", weft_proto::names::ENCRYPTION_PORT, |text| {
             match encryption {

@@ -439,6 +439,19 @@ pub const VARS: &[Var] = &[
         .words(SWITCH)
         .help("send packets through a third node when a tunnel fails, and relay for other nodes")
         .details("DIRECT_ROUTING turns it off."),
+    Var::new(
+        DATA_PLANE,
+        "CANARY_SKIP",
+        "",
+        "all, or a list of local, to-node, from-node, service and egress",
+    )
+    .words(&["off", "all"])
+    .example("egress/udp,service")
+    .help("paths that are closed on purpose, and that the canary must not check")
+    .details("Narrow a path with `/ipv4`, `/ipv6`, `/tcp` or `/udp`. `all` turns the canary off."),
+    Var::new(DATA_PLANE, "ROLLOUT_GATE", "1", BOOL).words(SWITCH).help(
+        "after a change of settings or version, stay unready until what worked before works again",
+    ),
     Var::new(DATA_PLANE, "ENCRYPTION", "off", "off, prefer or require")
         .words(&["off", "prefer", "require"])
         .example("prefer")

@@ -1,5 +1,6 @@
 //! Renders a node's [`weft_proto::api::Status`] for operators and monitoring systems.
 
+pub mod canary;
 pub mod cluster;
 mod columns;
 pub mod condition_docs;

@@ -90,6 +90,9 @@ pub fn render(status: &Status, api: &StatsSnapshot, process: Option<&Process>) -
     write_dataplane(&mut out, status);
     write_overlay(&mut out, status);
     write_encryption(&mut out, status);
+    if let Some(canary) = &status.canary {
+        super::canary::write_metrics(&mut out, canary);
+    }
     if let Some(policy) = &status.policy {
         super::policy::write_metrics(&mut out, policy);
     }

@@ -58,6 +58,12 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
     section("consensus", &consensus_section(&status.consensus));
     section("addresses", &ipam_section(&status.ipam));
     section("data plane", &dataplane_section(&status.dataplane));
+    if let Some(canary) = &status.canary {
+        section("canary", &super::canary::summary_lines(canary).join("\n"));
+    }
+    if !status.awaited_checks.is_empty() {
+        section("rollout", &format!("waiting for {}", sanitize(&status.awaited_checks.join(", "))));
+    }
     if let Some(e) = &status.encryption {
         section(
             "encryption",

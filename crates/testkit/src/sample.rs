@@ -101,6 +101,8 @@ pub fn status() -> Status {
         policy: Some(policy()),
         load_balancer: None,
         multicast: None,
+        canary: None,
+        awaited_checks: Vec::new(),
         table_repairs: [].into(),
         services: None,
         kubernetes: Some(KubernetesStatus {

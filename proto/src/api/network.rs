@@ -166,6 +166,9 @@ pub struct NodeReport {
     pub paths: Vec<Path>,
     /// The node's pods. Empty unless requested.
     pub pods: Vec<Pod>,
+    /// What the node's canary has measured. Absent unless the pods are requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<super::canary::CanaryStatus>,
 }
 
 /// A pod, or another container that has addresses in the pod network.

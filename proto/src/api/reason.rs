@@ -196,6 +196,8 @@ reasons! {
         NoOwnAddress [Outside],
         NotReady,
         AddressWanted,
+        PodPathFailing,
+        RolloutHeld,
         PolicyNotKept,
         ServiceCacheUnwritable,
     }

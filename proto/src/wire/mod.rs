@@ -1,6 +1,7 @@
 //! All messages between nodes. Each version of a struct is frozen; see [`crate::frame`].
 
 pub mod bgp;
+pub mod canary;
 pub mod dns;
 pub mod multicast;
 pub mod v1;
@@ -99,6 +100,8 @@ messages! {
     111 / 1 bgp::RouteOffer, limit 1 << 20;
     120 / 1 dns::NameUpdate, limit 6 << 20;
     121 / 1 dns::NameUpdateReply, limit 16;
+    130 / 1 canary::CanaryQuery, limit 4096;
+    131 / 1 canary::CanaryReply, limit 16 << 10;
     200 / 1 v1::ViewQuery, limit 4096;
     201 / 1 v1::ViewReply, limit 4 << 20;
     // This limit must not exceed the one for unknown kinds, or older versions would close the

@@ -16,6 +16,10 @@ pub use nat::{DialBack, DialBackReply, EndpointQuery, Endpoints, Relayed};
 
 /// The capability of an agent that can execute the ledger commands for named networks.
 pub const NETWORKS_CAPABILITY: &str = "networks";
+/// The capability of an agent that understands [`CanaryQuery`](super::canary::CanaryQuery).
+pub const CANARY_CAPABILITY: &str = "canary";
+/// The capabilities that depend only on the agent's version.
+pub const VERSION_CAPABILITIES: [&str; 2] = [NETWORKS_CAPABILITY, CANARY_CAPABILITY];
 
 /// Serializes a `Vec<u8>` as one byte string, instead of element by element as serde does by
 /// default. The wire format is the same.
@@ -161,15 +165,20 @@ impl NodeRecord {
         self.software.split('+').skip(1).flat_map(|names| names.split('.'))
     }
 
-    /// Returns true if the node can execute the ledger commands for named networks.
-    pub fn supports_networks(&self) -> bool {
-        self.capabilities().any(|name| name == NETWORKS_CAPABILITY)
+    /// Returns true if the node has announced this capability.
+    pub fn has_capability(&self, name: &str) -> bool {
+        self.capabilities().any(|own| own == name)
     }
 
-    /// Replaces the node's capabilities, except [`NETWORKS_CAPABILITY`].
+    /// Returns true if the node can execute the ledger commands for named networks.
+    pub fn supports_networks(&self) -> bool {
+        self.has_capability(NETWORKS_CAPABILITY)
+    }
+
+    /// Replaces the node's capabilities, except [`VERSION_CAPABILITIES`].
     pub fn set_capabilities(&mut self, names: &[&str]) {
-        let kept = self.supports_networks().then_some(NETWORKS_CAPABILITY);
-        let names = [kept.as_slice(), names].concat();
+        let kept = VERSION_CAPABILITIES.into_iter().filter(|name| self.has_capability(name));
+        let names = Vec::from_iter(kept.chain(names.iter().copied()));
         self.software.truncate(self.software_version().len());
         if !names.is_empty() {
             self.software += &format!("+{}", names.join("."));

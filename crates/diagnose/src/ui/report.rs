@@ -36,6 +36,7 @@ pub(super) fn build_report(
     NodeReport {
         underlay: std::mem::take(&mut status.node.underlay),
         leases: status.ipam.leases as u64,
+        canary: status.canary.take().filter(|_| with_pods),
         summary: status.into(),
         paths,
         pods: if with_pods { list_pods(ui, &policies) } else { Vec::new() },

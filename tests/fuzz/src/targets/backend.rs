@@ -107,6 +107,8 @@ impl StatusBackend for CountingBackend {
             services: None,
             load_balancer: None,
             multicast: None,
+            canary: None,
+            awaited_checks: Vec::new(),
             table_repairs: [].into(),
             kubernetes: None,
         }

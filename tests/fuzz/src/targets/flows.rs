@@ -49,6 +49,7 @@ pub(super) fn responses() -> Vec<Vec<u8>> {
     let report = |name: &str, answers| {
         let conditions = vec![Condition::new(Health::Broken, Reason::Exhausted, "full", "grow")];
         NodeReport {
+            canary: None,
             summary: NodeSummary {
                 name: name.to_owned(),
                 answers,

@@ -7,6 +7,7 @@ use weft_overlay::probe::{MIN_PROBE_LEN, Packet, udp_payload};
 use weft_proto::frame::{Frame, FrameError, HEADER_LEN, Header, MAX_PAYLOAD, Message};
 use weft_proto::wire::KINDS;
 use weft_proto::wire::bgp::{RouteOffer, RouteQuery};
+use weft_proto::wire::canary::{CanaryQuery, CanaryReply};
 use weft_proto::wire::dns::{NameUpdate, NameUpdateReply};
 use weft_proto::wire::multicast::MulticastUpdate;
 use weft_proto::wire::v1::{self, Hello, Rumor, SyncLeaves, SyncPart};
@@ -110,6 +111,11 @@ pub(super) fn message(bytes: &[u8]) {
     if [RouteQuery::KIND, RouteOffer::KIND].contains(&frame.kind) {
         again::<RouteQuery>(&frame);
         again::<RouteOffer>(&frame);
+        tried = true;
+    }
+    if [CanaryQuery::KIND, CanaryReply::KIND].contains(&frame.kind) {
+        again::<CanaryQuery>(&frame);
+        again::<CanaryReply>(&frame);
         tried = true;
     }
     // The seeds include every kind, so this fails if the list above omits one.
