@@ -26,7 +26,7 @@ use weft_pods::leave::has_leave_marker;
 use weft_pods::{own_address, policy, sweep};
 use weft_proto::id::NodeId;
 use weft_proto::names;
-use weft_proto::wire::v1::NETWORKS_CAPABILITY;
+use weft_proto::wire::v1::VERSION_CAPABILITIES;
 use weft_takeover::{TakeoverRecord, coordination};
 
 pub(crate) fn dataplane_config(
@@ -44,6 +44,7 @@ pub(crate) fn dataplane_config(
         vxlan_port: config.vxlan_port,
         direct_routing: config.direct_routing,
         detours: config.detours,
+        canary: !config.canary_skip.is_all(),
         is_monitored: config.service_failover
             && config.service_proxy == weft_config::ServiceProxyMode::On,
         encryption: config.encryption,
@@ -88,7 +89,7 @@ pub(crate) fn mesh_config(
         targets: boot.targets.clone(),
         conn_limit: config.conn_limit,
         underlay,
-        software: format!("{}+{NETWORKS_CAPABILITY}", env!("CARGO_PKG_VERSION")),
+        software: format!("{}+{}", env!("CARGO_PKG_VERSION"), VERSION_CAPABILITIES.join(".")),
         mtu,
         quarantine: config.quarantine,
         duplicate: duplicate::load_marker(&config.state_dir),

@@ -8,6 +8,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMe
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, RT_PROTOCOL, is_host_ifname};
 
+use super::desired::CANARY_ROUTE_METRIC;
 use super::facts::{IPVS_DEVICE, is_weft_device};
 use super::model::{
     DhcpDefault, HostFacts, HostRoute, Observed, PLACEHOLDER_ADDR, PodRoute, Route, Target,
@@ -154,6 +155,10 @@ fn is_dhcp_default(route: &route::Route) -> bool {
 fn record_own(route: &route::Route, names: &NamesByIndex<'_>, out: &mut Observed) {
     let plain = route.kind == RTN_UNICAST && route.nexthop.is_none() && route.gateway.is_none();
     let metric = route.metric.unwrap_or(0);
+    if metric == CANARY_ROUTE_METRIC {
+        // The canary maintains its own routes.
+        return;
+    }
     let own_metric = super::desired::default_metric(&route.dst);
     if let Some(index) = route.links().next().filter(|_| plain && metric == own_metric) {
         // The CNI plugin created this device after the link dump.

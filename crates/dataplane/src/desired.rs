@@ -23,6 +23,8 @@ use weft_netlink::devconf::UNKNOWN_MEDIUM;
 /// Metric of blackhole and unreachable routes. It ranks them below all other routes to the same
 /// destination, because a block may be a single address that belongs to a pod.
 pub(crate) const REJECT_ROUTE_METRIC: u32 = 65_535;
+/// A pod can get the canary's address at any time. Its route then takes precedence.
+pub(crate) const CANARY_ROUTE_METRIC: u32 = REJECT_ROUTE_METRIC - 1;
 
 /// Facts about this node, such as its name and underlay addresses, that the desired kernel state
 /// depends on in addition to the agent's [`Intent`].

@@ -30,7 +30,7 @@ use super::desired::{
     Desired, DesiredPods, NodeFacts, condition, desired, desired_pods, has_host_ports, has_v6,
 };
 use super::error::{DataplaneError, netlink_error};
-use super::events::{is_relevant_nft_event, is_relevant_route_event};
+use super::events::{is_foreign_nft_event, is_relevant_nft_event, is_relevant_route_event};
 use super::facts::{Mtu, explicit_node_addresses, is_weft_device, node_facts, underlay};
 use super::fastpath::FastPath;
 use super::firewall::spec::{Elements, Ruleset};
@@ -306,18 +306,25 @@ impl Driver {
         ];
         let devices = self.watched_ifindexes();
         let ranges = &self.target.desired.ranges;
-        let is_relevant =
-            |kind, payload: &[u8]| is_relevant_route_event(kind, payload, &devices, ranges);
+        let mut has_host_changed = false;
+        let is_relevant = |kind, payload: &[u8]| {
+            has_host_changed = true;
+            is_relevant_route_event(kind, payload, &devices, ranges)
+        };
         let route = route && self.sockets.route_events.drain(&own_ports, is_relevant);
         let mut any_nft_event = false;
         let is_relevant = |kind, payload: &[u8]| {
             any_nft_event = true;
+            has_host_changed |= is_foreign_nft_event(kind, payload);
             self.diagnostics.last_flush.record_event(kind, payload);
             is_relevant_nft_event(kind, payload)
         };
         let nft = nft && self.sockets.nft_events.drain(&own_ports, is_relevant);
         if any_nft_event || nft {
             self.fast_path.rules_changed();
+        }
+        if has_host_changed || route || nft {
+            self.shared.host_changes.send_replace(());
         }
         route || nft
     }

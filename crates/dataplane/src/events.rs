@@ -12,6 +12,7 @@ use weft_netlink::route::Route;
 use weft_netlink::socket_filter::STATIC_STATES;
 use weft_netlink::uapi::*;
 use weft_nftables::batch::is_for_table;
+use weft_nftables::render::{is_weft_table, split_table};
 
 /// Returns true if an nftables event concerns weft's table, a table of another version of weft or of
 /// a feature that is off, or foreign chains that may drop pod traffic.
@@ -22,6 +23,15 @@ pub fn is_relevant_nft_event(kind: u16, payload: &[u8]) -> bool {
         || is_for_table(payload, NFT_TABLE)
         || is_for_table(payload, ADOPTED)
         || is_unwanted_table
+        // The notification about a deleted chain may not name its hook.
+        || kind as u8 == NFT_MSG_DELTABLE && is_foreign_nft_event(kind, payload)
+}
+
+/// Returns true if an nftables event changes a table of another program.
+pub(crate) fn is_foreign_nft_event(kind: u16, payload: &[u8]) -> bool {
+    // The message that ends each transaction names no table.
+    i32::from(kind as u8) != nix::libc::NFT_MSG_NEWGEN
+        && split_table(payload).is_some_and(|(table, _)| !is_weft_table(&table))
 }
 
 /// Returns true if an rtnetlink event requires a reconcile. `devices` holds the indexes of the

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::names::{
-    BRIDGE, ENCRYPTION_OVERHEAD4, ENCRYPTION_OVERHEAD6, OVERHEAD4, OVERHEAD6, WIREGUARD,
-    is_host_ifname,
+    BRIDGE, CANARY_POD_VETH, CANARY_VETH, ENCRYPTION_OVERHEAD4, ENCRYPTION_OVERHEAD6, OVERHEAD4,
+    OVERHEAD6, WIREGUARD, is_host_ifname,
 };
 
 use super::DataplaneConfig;
@@ -275,5 +275,7 @@ pub fn overlaps(host: &HostFacts, ranges: &[IpNet]) -> Vec<(IpNet, String)> {
 
 /// Returns true for a device that the agent or the CNI plugin created.
 pub fn is_weft_device(name: &str) -> bool {
-    [BRIDGE, WIREGUARD].contains(&name) || is_tunnel(name) || is_host_ifname(name)
+    [BRIDGE, WIREGUARD, CANARY_VETH, CANARY_POD_VETH].contains(&name)
+        || is_tunnel(name)
+        || is_host_ifname(name)
 }

@@ -55,6 +55,7 @@ impl Dataplane {
             inbox: Mutex::default(),
             report: Mutex::default(),
             applied: watch::Sender::new(Applied::default()),
+            host_changes: watch::Sender::default(),
             flows: Arc::default(),
             sweeper: Sweeper::spawn().map_err(io("start the conntrack thread"))?,
             waker,
@@ -127,6 +128,11 @@ impl DataplaneHandle {
         lock(&self.owner.shared.inbox).commands.push(Command::ListWiredPods(reply_tx));
         self.owner.shared.wake();
         reply_rx.await.map_err(|_| DataplaneError::Stopped)?
+    }
+
+    /// Returns a receiver that is notified when the host's links, routes, tc filters or nftables rules change.
+    pub fn watch_host(&self) -> watch::Receiver<()> {
+        self.owner.shared.host_changes.subscribe()
     }
 
     /// Returns the status of the kernel objects.

@@ -13,6 +13,7 @@
 
 mod addresses;
 mod apply;
+pub mod canary_link;
 pub mod cleanup;
 mod conntrack;
 pub mod desired;
@@ -101,6 +102,8 @@ pub struct DataplaneConfig {
     /// Relays packets that are on a detour, and makes the kernel record which tunnels carry
     /// traffic.
     pub detours: bool,
+    /// Whether the canary is on.
+    pub canary: bool,
     /// Whether other nodes probe this node's kernel constantly, for the failover of Services.
     pub is_monitored: bool,
     /// Maintains accept rules for pod traffic in iptables' FORWARD chain if that chain drops it.
@@ -146,6 +149,7 @@ impl DataplaneConfig {
             encryption_port: ENCRYPTION_PORT,
             direct_routing: false,
             detours: true,
+            canary: true,
             is_monitored: false,
             forward_accept: true,
             enforces_policy: true,

@@ -83,6 +83,7 @@ pub(crate) struct Shared {
     pub inbox: Mutex<Inbox>,
     pub report: Mutex<Report>,
     pub applied: watch::Sender<Applied>,
+    pub host_changes: watch::Sender<()>,
     pub flows: Arc<Flows>,
     pub sweeper: Sweeper,
     pub waker: UnixStream,

@@ -82,6 +82,11 @@ fn remove_objects(keep_pods: bool) -> Result<Vec<DataplaneError>, DataplaneError
         observed.links.iter().map(|(name, link)| (name.clone(), link.index)).collect();
     let failures = apply(&mut kernel, &mut indexes, &removal_ops(&observed), |_, _| {});
     errors.extend(policy_routing::remove(&mut kernel.raw).err());
+    errors.extend(
+        crate::canary_link::remove()
+            .err()
+            .map(|e| netlink_error("delete the canary's veth pair", &e)),
+    );
     errors.extend(failures.into_iter().map(|e| netlink_error(&e.op.to_string(), &e.why)));
     Ok(errors)
 }

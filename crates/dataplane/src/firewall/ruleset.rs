@@ -7,11 +7,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::layout::Stage;
-use weft_nftables::layout::signals::{KUBE_MARK_MASQ, RELAY_MARK};
+use weft_nftables::layout::signals::{KUBE_MARK_MASQ, PROBE_PRIORITY, RELAY_MARK};
 use weft_proto::Family;
 use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
+use weft_proto::names::{BRIDGE, CANARY_PORTS, CANARY_VETH, POD_GROUP, VXLAN, WIREGUARD};
 
 use super::egress_guard::GuardRules;
 use super::spec::{AddRule, ElementKey, Elements, Ruleset, SETS, net};
@@ -106,6 +106,9 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     let RulesetParams { ranges, host_ports, .. } = params;
     notrack_tunnels(params, add);
     anti_spoofing::add_rules(add);
+    if params.config.canary {
+        accept_canary(add);
+    }
     drop_forged(params, add);
     if params.config.encryption == EncryptionMode::Require {
         // Pods on nodes that have not migrated yet arrive through the previous CNI plugin's
@@ -138,6 +141,13 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     snat_kube_proxy_marked(params.overlay, add);
     egress::masquerade(ranges, params.tunnel_ports().collect(), params.config, add);
     egress::masquerade_into_tunnel(ranges, add);
+}
+
+/// Lets the canary reach the mesh port of other nodes, which pods must not. Its first attempts and its
+/// replies do not count as traffic on a tunnel. Its retries do, so that they start the search for a detour.
+fn accept_canary(add: &mut AddRule<'_>) {
+    add("forward", Rule::default().iif_prefix(CANARY_VETH).goto("canary"));
+    add("canary", Rule::default().max_sport(*CANARY_PORTS.end()).set_priority(PROBE_PRIORITY));
 }
 
 /// Drops packets to the VXLAN port that a pod or a local process created, because their payload
