@@ -54,7 +54,7 @@ groups:
       - alert: WeftPodsCutOff
         # AddressWanted flaps as address requests end and are retried, hence max_over_time.
         expr: >-
-          weft_condition{reason=~"DataPath|NoUnderlay|ForwardDrop|RouteOverlap|ConntrackFull|Exhausted|ServiceSilent|ServiceRulesFailed"}
+          weft_condition{reason=~"PodPathFailing|DataPath|NoUnderlay|ForwardDrop|RouteOverlap|ConntrackFull|Exhausted|ServiceSilent|ServiceRulesFailed"}
           or max_over_time(weft_condition{reason="AddressWanted"}[2m])
         for: 3m
         labels:

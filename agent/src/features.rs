@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use weft_balancer::Balancer;
 use weft_config::Config;
+use weft_diagnose::canary::{self, Canary};
 use weft_diagnose::ui::WebUi;
 use weft_multicast::Multicast;
 use weft_names::Names;
@@ -92,6 +93,16 @@ fn remove_multicast(config: &Config, report: &mut CleanupReport) -> Result<()> {
         report.removed.push("nftables tables for multicast".to_owned());
     }
     Ok(())
+}
+
+impl Feature for Canary {
+    fn fill_status(&self, status: &mut Status) {
+        status.canary = Some(self.status());
+    }
+
+    fn conditions(&self) -> Vec<Condition> {
+        canary::condition(&self.status()).into_iter().collect()
+    }
 }
 
 impl Feature for Names {

@@ -93,6 +93,7 @@ impl Wiring {
                 }
             }),
             multicast: optional.multicast.clone(),
+            canary: optional.canary.clone(),
             sessions: Sessions::default(),
         });
         weft_diagnose::serve(&diagnostics);
@@ -116,6 +117,7 @@ impl Wiring {
             policy: self.policy.clone(),
             probes: overlay.probes.clone(),
             multicast: optional.multicast.clone(),
+            canary: optional.canary.clone(),
             conditions: self.conditions.clone(),
         }));
         self.tasks.add(web_ui.clone().run());

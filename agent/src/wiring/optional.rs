@@ -1,9 +1,10 @@
-//! Starts the features that are off by default. One that is off removes what it has left.
+//! Starts the features that can be off. One that is off removes what it has left.
 
 use std::sync::Arc;
 
 use anyhow::Result;
 use weft_balancer::{Balancer, BalancerInputs};
+use weft_diagnose::canary::{Canary, CanaryInputs};
 use weft_kube::services::ServiceCatalog;
 use weft_mesh::net::PeerNet;
 use weft_multicast::{Multicast, MulticastInputs};
@@ -23,6 +24,7 @@ pub(super) struct OptionalFeatures {
     pub balancer: Option<Arc<Balancer>>,
     pub multicast: Option<Multicast>,
     pub names: Arc<Names>,
+    pub canary: Arc<Canary>,
 }
 
 impl OptionalFeatures {
@@ -32,6 +34,7 @@ impl OptionalFeatures {
             self.balancer.clone().map(|balancer| balancer as Arc<dyn Feature>),
             self.multicast.clone().map(|multicast| Arc::new(multicast) as Arc<dyn Feature>),
             Some(self.names.clone() as Arc<dyn Feature>),
+            Some(self.canary.clone() as Arc<dyn Feature>),
         ];
         all.into_iter().flatten().collect()
     }
@@ -60,6 +63,20 @@ impl Wiring {
             liveness: self.liveness.clone(),
         };
         Names::start(inputs, &mut self.tasks)
+    }
+
+    fn start_canary(&mut self, overlay: &Overlay) -> Arc<Canary> {
+        let inputs = CanaryInputs {
+            config: self.config.clone(),
+            mesh: self.mesh.clone(),
+            consensus: self.consensus.clone(),
+            ipam: self.ipam.clone(),
+            dataplane: self.dataplane.clone(),
+            monitor: overlay.monitor.clone(),
+            kube: self.kube(),
+            is_migrating: self.previous_cni.is_some(),
+        };
+        Canary::start(inputs, &mut self.tasks)
     }
 
     /// Starts the service proxy and the load balancer, and the watches that they share.
@@ -128,6 +145,12 @@ impl Wiring {
             });
         }
         self.tasks.add(protected.run(self.mesh.watch()));
-        Ok(OptionalFeatures { services, balancer, multicast, names: self.start_names() })
+        Ok(OptionalFeatures {
+            services,
+            balancer,
+            multicast,
+            names: self.start_names(),
+            canary: self.start_canary(overlay),
+        })
     }
 }

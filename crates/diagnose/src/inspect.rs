@@ -9,7 +9,7 @@ use crate::report::pseudonyms::Pseudonyms;
 use crate::test::evaluate::{Node, Test};
 use crate::test::{Arrivals, Participant, SendResults, dns, probes};
 use crate::trace::{Flow, watch};
-use crate::{Request, Requester, nftrace};
+use crate::{Request, Requester, canary, nftrace};
 
 /// Parses and validates a request from another node, then serializes it again. Returns `None` if
 /// the request is rejected. The pod CIDR is 10.0.0.0/8.
@@ -40,6 +40,12 @@ pub fn evaluate_test(json: &[u8]) -> Option<Vec<String>> {
 pub fn reencode_probe(bytes: &[u8]) -> Option<Vec<u8>> {
     let _ = dns::parse_response(bytes, [0; 2], 0);
     probes::Probe::decode(bytes).map(|probe| probe.encode(0))
+}
+
+/// Decodes a frame that the canary has received, and encodes it again. Also parses the same bytes as a
+/// request from another node's canary.
+pub fn reencode_canary_frame(bytes: &[u8]) -> Option<Vec<u8>> {
+    canary::reencode_frame(bytes)
 }
 
 /// Returns the JSON that another node receives for one NFLOG message of a capture.

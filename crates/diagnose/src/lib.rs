@@ -8,6 +8,7 @@
 //! agent therefore holds state only for work in progress on its own node, and that state expires on
 //! its own.
 
+pub mod canary;
 pub mod capture;
 pub mod destination;
 mod explain;
@@ -90,6 +91,8 @@ pub struct Diagnostics {
     pub rerouting: destination::ReroutingLookup,
     /// `None` if multicast is off.
     pub multicast: Option<weft_multicast::Multicast>,
+    /// Opens connections as a pod does.
+    pub canary: Arc<canary::Canary>,
     /// The commands in progress.
     pub sessions: Sessions,
 }

@@ -203,6 +203,13 @@ impl OverlayMonitor {
         })
     }
 
+    /// Returns true if a condition of the overlay reports that no packet reaches `peer`.
+    pub fn is_tunnel_down(&self, peer: NodeId) -> bool {
+        let faults = self.probes.path_faults();
+        self.lacks_required_tunnel(peer)
+            || faults.iter().any(|(node, fault, _)| (*node, *fault) == (peer, Fault::All))
+    }
+
     /// Returns a condition if encryption is off and a tunnel leads to a public address. With
     /// encryption on, `PeerUnencrypted` reports the unencrypted tunnels.
     pub fn public_tunnel_condition(&self, view: &MeshView) -> Option<Condition> {

@@ -10,6 +10,8 @@ use weft_netlink::conntrack::uapi::IPS_SEEN_REPLY;
 use weft_netlink::conntrack::{self, Entry, Filter, Tuple};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
+use crate::canary::RecentAddresses;
+
 /// An address and a port. The port is 0 for protocols without ports.
 pub(super) type Socket = (IpAddr, u16);
 
@@ -40,14 +42,22 @@ pub(super) struct Connection {
 }
 
 /// Calls `each` for every connection in the calling thread's network namespace, and for each flow's
-/// history. The byte counts include the fast path's counters in `bytes`. This function blocks.
+/// history. The byte counts include the fast path's counters in `bytes`. The canary's probes are left
+/// out. This function blocks.
 pub(super) fn dump(
     fast: &FastFlows,
     bytes: &FlowBytes,
+    canary: &RecentAddresses,
     each: impl FnMut(&Connection),
 ) -> Result<(), NetlinkError> {
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
-    let read_conntrack = |each: EachEntry<'_>| conntrack::dump(&mut netfilter, Filter::All, each);
+    let read_conntrack = |each: EachEntry<'_>| {
+        conntrack::dump(&mut netfilter, Filter::All, |entry| {
+            if !canary.is_probe(&entry.original) {
+                each(entry);
+            }
+        })
+    };
     merge(|each| fast.snapshot(each), read_conntrack, bytes, each)
 }
 

@@ -23,6 +23,7 @@ use super::filter::matches_end;
 use super::merge::sort_flows;
 use super::pods::{fill_pod_names, local_pods};
 use super::table::{Builder, PodNetwork, Table};
+use crate::canary::Canary;
 
 /// Interval between the starts of the first two conntrack snapshots. Computing rates needs two
 /// snapshots.
@@ -48,6 +49,7 @@ pub(crate) struct LocalFlows {
     pub(crate) dataplane: DataplaneHandle,
     pub(crate) policy: Option<EngineHandle>,
     pub(crate) multicast: Option<Multicast>,
+    pub(crate) canary: Arc<Canary>,
     pub(crate) reader: Reader,
 }
 
@@ -141,7 +143,11 @@ impl LocalFlows {
         let view = self.mesh.view();
         let nodes = view.members.values().flat_map(|member| member.record.overlay.iter().copied());
         let ranges = self.consensus.ledger().ranges().to_vec();
-        PodNetwork { ranges, nodes: nodes.chain(self.ipam.own_addresses()).collect() }
+        PodNetwork {
+            ranges,
+            nodes: nodes.chain(self.ipam.own_addresses()).collect(),
+            canary: self.canary.recent_addresses(),
+        }
     }
 }
 
@@ -198,7 +204,7 @@ fn take_snapshot(
     let bytes =
         fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
 
-    conntrack::dump(fast, &bytes, |connection| builder.add(connection))
+    conntrack::dump(fast, &bytes, &network.canary, |connection| builder.add(connection))
         .map_err(|why| format!("cannot read the conntrack table: {why}"))?;
     let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
     let interval =

@@ -34,6 +34,7 @@ pub(super) struct PodNetwork {
     pub(super) ranges: Vec<IpNet>,
     /// The nodes' own addresses in these ranges.
     pub(super) nodes: BTreeSet<IpAddr>,
+    pub(super) canary: crate::canary::RecentAddresses,
 }
 
 impl PodNetwork {
@@ -247,7 +248,8 @@ mod tests {
 
     fn build_table(previous: Option<&Table>, all: impl IntoIterator<Item = Connection>) -> Table {
         let ranges = vec!["10.32.0.0/12".parse().unwrap()];
-        let network = PodNetwork { ranges, nodes: NODES.map(IpAddr::from).into() };
+        let network =
+            PodNetwork { ranges, nodes: NODES.map(IpAddr::from).into(), ..PodNetwork::default() };
         let mut builder = Builder::new(&network, previous, NOW_MS);
         all.into_iter().for_each(|connection| builder.add(&connection));
         builder.finish(Duration::from_secs(2))

@@ -3,6 +3,7 @@
 
 pub(crate) mod nftables;
 pub(crate) mod routing;
+pub(crate) mod routing_rules;
 
 use std::fmt::{Arguments, Write};
 

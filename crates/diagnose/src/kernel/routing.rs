@@ -75,8 +75,8 @@ pub(crate) struct RouteLookup {
 
 /// An rtnetlink socket, and a snapshot of the links taken when it was opened.
 pub(crate) struct Routing {
-    socket: NetlinkSocket,
-    links: BTreeMap<u32, Link>,
+    pub(super) socket: NetlinkSocket,
+    pub(super) links: BTreeMap<u32, Link>,
 }
 
 /// Formats a netlink message as one line.
@@ -172,7 +172,7 @@ fn format_route(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
     Route::parse(payload).map(|route| describe_route(links, &route))
 }
 
-fn describe_route(links: &BTreeMap<u32, Link>, route: &Route) -> String {
+pub(super) fn describe_route(links: &BTreeMap<u32, Link>, route: &Route) -> String {
     const KINDS: [&str; 10] = [
         "",
         "",
@@ -203,13 +203,16 @@ fn describe_route(links: &BTreeMap<u32, Link>, route: &Route) -> String {
 }
 
 fn format_rule(_: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
-    let rule = Rule::parse(payload)?;
+    Rule::parse(payload).as_ref().map(describe_rule)
+}
+
+pub(super) fn describe_rule(rule: &Rule) -> String {
     let not = if rule.inverted { " not" } else { "" };
     let mut line = format!("ipv{} {}:{not}", rule.family.version(), rule.priority.unwrap_or(0));
     append_field(&mut line, "from", rule.src);
     append_field(&mut line, "to", rule.dst);
-    append_field(&mut line, "iif", rule.iif);
-    append_field(&mut line, "oif", rule.oif);
+    append_field(&mut line, "iif", rule.iif.as_ref());
+    append_field(&mut line, "oif", rule.oif.as_ref());
     let mask = rule.fwmask.unwrap_or(u32::MAX);
     append_field(&mut line, "fwmark", rule.fwmark.map(|mark| format!("{mark:#x}/{mask:#x}")));
     append_field(&mut line, "ipproto", rule.ip_proto);
@@ -217,9 +220,12 @@ fn format_rule(_: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
     append_field(&mut line, "suppress_prefixlength", rule.suppress_prefix_len);
     match rule.action {
         FR_ACT_TO_TBL => append_field(&mut line, "lookup", Some(rule.table)),
+        FR_ACT_BLACKHOLE => line.push_str(" blackhole"),
+        FR_ACT_UNREACHABLE => line.push_str(" unreachable"),
+        FR_ACT_PROHIBIT => line.push_str(" prohibit"),
         action => append_field(&mut line, "action", Some(action)),
     }
-    Some(line)
+    line
 }
 
 fn format_nexthop(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {

@@ -2,7 +2,7 @@
 //!
 //! 1. It opens a UDP port on its overlay address and picks a local pod that responds.
 //! 2. It sends probes to the ports of all other nodes, and connects to their pods, to services and
-//!    to DNS.
+//!    to DNS. Meanwhile, its canary runs a round of checks.
 //! 3. It closes the port and reports the probes that it received.
 //!
 //! Sent probes are compared with received probes, so each direction of a path is evaluated
@@ -17,11 +17,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use serde::{Deserialize, Serialize};
 use weft_host::machine;
 use weft_overlay::connect::{self, CLOSED_PORT, Outcome};
 use weft_proto::Family;
+use weft_proto::api::canary::CanaryStatus;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::Diagnostics;
@@ -90,6 +91,9 @@ pub struct Plan {
     pub dns: Vec<SocketAddr>,
     /// The name to resolve.
     pub name: String,
+    /// Whether the canaries run a round of checks.
+    #[serde(default)]
+    pub canary: bool,
 }
 
 /// Probe counts for one direction of one path.
@@ -123,6 +127,9 @@ pub struct SendResults {
     /// The endpoint that DNAT chose for each TCP target. Older releases do not report it.
     #[serde(default)]
     pub(crate) endpoints: BTreeMap<SocketAddr, SocketAddr>,
+    /// Absent if it was not requested, and in older releases.
+    #[serde(default)]
+    pub(crate) canary: Option<CanaryStatus>,
 }
 
 /// Counts of received probes, by sender.
@@ -188,7 +195,9 @@ pub(crate) async fn send(diagnostics: &Diagnostics, plan: &Plan) -> Result<SendR
     let dns_query = if plan.dns.is_empty() { Vec::new() } else { encode_query(&plan.name)? };
     let try_tcp =
         |to: &SocketAddr| connect::try_tcp_with_source(&own, *to, connect::CONNECT_TIMEOUT);
-    let (paths, tcp, dns) = tokio::join!(
+    let participants = Vec::from_iter(plan.peers.iter().map(|(at, _)| at.ip()));
+    let (canary, paths, tcp, dns) = tokio::join!(
+        OptionFuture::from(plan.canary.then(|| diagnostics.canary.test(&participants))),
         run.probe(&plan.peers, diagnostics.dataplane.mtu()),
         join_all(plan.tcp.iter().map(try_tcp)),
         join_all(plan.dns.iter().map(|server| dns::query_server(&own, *server, &dns_query))),
@@ -197,7 +206,7 @@ pub(crate) async fn send(diagnostics: &Diagnostics, plan: &Plan) -> Result<SendR
     let connections: Vec<_> =
         sources.into_iter().zip(&plan.tcp).filter_map(|(from, to)| Some((from?, *to))).collect();
     let endpoints = machine::blocking(move || endpoints::read_endpoints(&connections)).await;
-    Ok(SendResults { paths, tcp, dns, endpoints: endpoints.unwrap_or_default() })
+    Ok(SendResults { paths, tcp, dns, endpoints: endpoints.unwrap_or_default(), canary })
 }
 
 impl Plan {
@@ -239,6 +248,7 @@ mod tests {
             tcp: all(2 * MAX_NODES + MAX_EXTERNAL_TARGETS + 1).collect(),
             dns: all(MAX_EXTERNAL_TARGETS).collect(),
             name: "x".repeat(253),
+            canary: true,
         };
         let json = serde_json::to_vec(&Request::TestSend(plan)).unwrap();
         assert!(json.len() + 8 < DiagnoseQuery::MAX_PAYLOAD_LEN, "{}", json.len());

@@ -43,6 +43,7 @@ use weft_proto::api::workloads::WorkloadGraph;
 use weft_proto::id::NodeId;
 
 use self::cache::Cache;
+use crate::canary::Canary;
 use crate::flows::history::{self, LocalHistory};
 use crate::flows::local::{LocalFlows, Reader};
 
@@ -71,6 +72,8 @@ pub struct WebUiInputs {
     pub probes: Arc<ProbeDriver>,
     /// `None` if multicast is off.
     pub multicast: Option<weft_multicast::Multicast>,
+    /// Its connections are not shown as flows.
+    pub canary: Arc<Canary>,
     /// Where a failure of the flow history is reported.
     pub conditions: Arc<Conditions>,
 }
@@ -106,6 +109,7 @@ impl WebUi {
             status,
             probes,
             multicast,
+            canary,
             conditions,
         } = inputs;
         let history = policy
@@ -118,6 +122,7 @@ impl WebUi {
             tracing::warn!(%error, "cannot remove the nftables tables of the flow history");
         }
         let flows = LocalFlows {
+            canary,
             mesh: mesh.clone(),
             consensus: consensus.clone(),
             ipam: ipam.clone(),

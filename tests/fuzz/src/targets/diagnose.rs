@@ -88,11 +88,24 @@ pub(super) fn response(bytes: &[u8]) {
 }
 
 pub(super) fn probes() -> Vec<Vec<u8>> {
-    vec![[&[7; 8][..], &[1, 0, 5, 0xaa, 0, 0, 0, 9]].concat(), vec![0, 0, 0x81, 0x83]]
+    let [mut syn, udp] = packets().map(|packet| [&[0; 14][..], &packet].concat());
+    syn[47] = 0x02;
+    let request =
+        br#"{"send":[{"from":"10.32.0.1","to":"10.32.0.2:6785","protocol":"tcp"}]}"#.to_vec();
+    vec![
+        [&[7; 8][..], &[1, 0, 5, 0xaa, 0, 0, 0, 9]].concat(),
+        vec![0, 0, 0x81, 0x83],
+        syn,
+        udp,
+        request,
+    ]
 }
 
-/// Fuzzes a datagram to a port of `agent test`. A reply must never be longer than its probe.
+/// Fuzzes the canary's input, and a datagram to a port of `agent test`, whose reply must never be longer.
 pub(super) fn probe(bytes: &[u8]) {
+    if let Some(written) = inspect::reencode_canary_frame(bytes) {
+        assert_eq!(inspect::reencode_canary_frame(&written).as_ref(), Some(&written));
+    }
     if let Some(written) = inspect::reencode_probe(bytes) {
         assert!(written.len() <= bytes.len());
         assert_eq!(inspect::reencode_probe(&written).as_ref(), Some(&written));

@@ -273,7 +273,8 @@ fn invalid_values_are_rejected_by_name() -> Result {
 /// YAML reads a bare `on` or `off` as a boolean. Neither may become a value that stops the agent.
 #[test]
 fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
-    const AMBIGUOUS: [&str; 10] = [
+    const AMBIGUOUS: [&str; 11] = [
+        "CANARY_SKIP",
         "ENCRYPTION",
         "FIXED_ADDRESS_RANGES",
         "METRICS_ADDR",

@@ -69,7 +69,12 @@ fn passes_on_a_healthy_cluster_and_cleans_up() -> Result {
         Ok(sockets_and_tables(cluster.node(3))? == before)
     })?;
 
-    wait_for_output(node, "test n2 n3", 0, &["on 4 paths", "not tested: dns, outside"])?;
+    wait_for_output(
+        node,
+        "test n2 n3",
+        0,
+        &["on 4 paths", "needs NET_RAW", "not tested: canary, dns, outside"],
+    )?;
     wait_for_output(node, "test --dns 10.96.0.10", 1, &["from any node", "NXDOMAIN"])?;
     wait_for_output(node, &format!("test --to {EXTERNAL_HOST}:1"), 1, &["connection refused"])?;
     cluster.node(3).exec(&["nft", "delete table ip proxy"])?;

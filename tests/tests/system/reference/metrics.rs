@@ -4,7 +4,11 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, ensure};
+use weft_proto::Family;
 use weft_proto::api::EncryptionStatus;
+use weft_proto::api::canary::{
+    CanaryCheck, CanaryResult, CanaryStatus, CheckState, PodPath, Transport,
+};
 use weft_proto::api::flows::{Flow, Flows};
 use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus, PoolStatus};
 use weft_status::metrics::{Process, render};
@@ -15,7 +19,7 @@ use super::{Blocks, add_row, markdown};
 
 /// The name prefixes of each block. The first match wins.
 const TOPICS: &[(&str, &[&str])] = &[
-    ("Node health", &["weft_info", "weft_health", "weft_uptime", "weft_condition"]),
+    ("Node health", &["weft_info", "weft_health", "weft_uptime", "weft_condition", "weft_canary"]),
     ("IPAM", &["weft_ipam", "weft_cni"]),
     ("Control plane", &["weft_mesh", "weft_consensus"]),
     ("Data plane", &["weft_dataplane", "weft_nftables", "weft_overlay", "weft_encryption"]),
@@ -61,6 +65,14 @@ fn render_all_metrics() -> String {
     status.encryption = Some(EncryptionStatus { mode: "prefer".into(), peers: 1, encrypted: 1 });
     status.services = Some(Default::default());
     status.multicast = Some(Default::default());
+    let check = CanaryCheck {
+        path: PodPath::Local,
+        peer: None,
+        family: Family::V4,
+        protocol: Transport::Tcp,
+    };
+    let results = vec![CanaryResult { check, state: CheckState::Verified, location: None }];
+    status.canary = Some(CanaryStatus { results, ..CanaryStatus::default() });
     status.table_repairs.insert("weft-services".into(), 1);
     let pool = PoolStatus {
         name: "default".into(),

@@ -1,5 +1,6 @@
 //! Turns the nodes' test results into findings and hints. Performs no I/O.
 
+mod canary;
 mod paths;
 #[cfg(test)]
 mod tests;
@@ -35,7 +36,7 @@ pub struct Node {
 /// One line of the test's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
-    /// `nodes`, `small`, `large`, `pods`, `services`, `dns`, `outside` or `inbound`.
+    /// `nodes`, `small`, `large`, `pods`, `canary`, `services`, `dns`, `outside` or `inbound`.
     pub check: &'static str,
     /// Whether the check passed.
     pub result: CheckResult,
@@ -107,6 +108,7 @@ impl Test {
         }
         let more: Vec<_> = self.targets.iter().map(|(_, at)| *at).chain(self.service()).collect();
         self.plan.tcp.extend(more);
+        self.plan.canary = !self.paths_only;
         if self.paths_only {
             self.plan.tcp.clear();
         }
@@ -132,6 +134,7 @@ impl Test {
         let faults = paths::find_failed_paths(self);
         checks.extend(paths::check_paths(self, &faults));
         checks.extend(self.check_pods(&faults));
+        checks.extend(canary::check_canaries(self, &faults));
         checks.extend(self.check_servers());
         checks.extend(self.condition_notes());
         checks

@@ -1,0 +1,213 @@
+//! Tells from the nftables trace events of a probe where a node loses it. Performs no I/O.
+
+use serde::{Deserialize, Serialize};
+use weft_nftables::layout::Stage;
+use weft_nftables::render::is_weft_table;
+use weft_proto::api::canary::LossLocation;
+
+use super::packet::Probe;
+use crate::nftrace::Event;
+
+/// How much a trace on one node says about a loss, from least to most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Evidence {
+    /// netfilter saw no packet.
+    Nothing,
+    /// All packets passed netfilter.
+    Forwarded,
+    /// A packet has vanished on this node or left it without SNAT, and no rule explains that.
+    Node,
+    /// An nftables rule or a routing rule dropped or diverted a packet.
+    Rule,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Finding {
+    pub evidence: Evidence,
+    pub location: LossLocation,
+}
+
+impl Finding {
+    pub(super) fn new(evidence: Evidence, message: String, hint: String) -> Self {
+        Self { evidence, location: LossLocation { message, hint } }
+    }
+}
+
+/// The kernel state that an explanation quotes.
+pub(super) trait HostRules {
+    /// Returns the text of the nftables rule in an event.
+    fn nftables_rule(&mut self, event: &Event) -> Option<String>;
+    /// Describes the routing rule or route that discards the packet in an event. With `is_routed`, it
+    /// describes instead the routing rule that selects another program's table.
+    fn routing_rule(&mut self, event: &Event, is_routed: bool) -> Option<String>;
+}
+
+pub(super) struct Explainer<'a> {
+    pub node: &'a str,
+    pub probe: Probe,
+    /// Whether DNAT is expected.
+    pub is_service: bool,
+    pub rules: &'a mut dyn HostRules,
+}
+
+impl Explainer<'_> {
+    /// Explains the events of requests, replies and their VXLAN packets, which are in chronological order.
+    pub(super) fn explain(&mut self, packets: &[Vec<Event>]) -> Finding {
+        // Retries take the same path, so examine only the packets before the second request.
+        let starts_flow = |events: &&Vec<Event>| {
+            let entry = |events: &[Event]| events.first().map(|it| (it.addresses, it.port));
+            entry(events) == packets.first().and_then(|first| entry(first))
+        };
+        let flow_len = 1 + packets.iter().skip(1).take_while(|it| !starts_flow(it)).count();
+        let mut last = None;
+        for events in packets.iter().take(flow_len) {
+            last = self.explain_packet(events).or(last);
+            if last.as_ref().is_some_and(|it: &Finding| it.evidence > Evidence::Forwarded) {
+                break;
+            }
+        }
+        last.unwrap_or_else(|| {
+            let node = self.node;
+            Finding::new(
+                Evidence::Nothing,
+                format!("on {node}, it is lost before the prerouting hook"),
+                format!(
+                    "look for ingress filters on {node}: `tc qdisc show; nft list ruleset netdev`"
+                ),
+            )
+        })
+    }
+
+    fn explain_packet(&mut self, events: &[Event]) -> Option<Finding> {
+        let probe = self.probe;
+        let first = events.first()?;
+        let is_request = first.destination() == Some(probe.to);
+        let subject = match first.addresses? {
+            _ if is_request => "it",
+            (from, to) if from == probe.to.ip() || to == probe.from || self.is_service => {
+                "its reply"
+            }
+            _ => "its VXLAN packet",
+        };
+        let is_translated = |event: &Event| event.destination().is_some_and(|to| to != probe.to);
+        if let Some(at) =
+            events.iter().position(is_translated).filter(|_| is_request && !self.is_service)
+            && let Some(rule) = events[..at].last().filter(|event| event.rule.is_some())
+        {
+            return Some(
+                self.blame(rule, &format!("redirects it to {}", events[at].destination()?)),
+            );
+        }
+        if let Some(rule) = events.iter().find(|it| ["drop", "stolen"].contains(&it.verdict)) {
+            return Some(self.blame(rule, &format!("drops {subject}")));
+        }
+        self.explain_route(events, subject)
+    }
+
+    /// Explains a packet that no nftables rule has dropped or redirected.
+    fn explain_route(&mut self, events: &[Event], subject: &str) -> Option<Finding> {
+        let node = self.node;
+        let headers = events.iter().rfind(|event| event.addresses.is_some())?;
+        let lacks_dnat = self.is_service && headers.destination() == Some(self.probe.to);
+        let reached = |stage: Stage| events.iter().find(|event| event.is_in_tap(stage));
+        let (leaving, delivered) = (reached(Stage::TapLeaving), reached(Stage::TapDelivered));
+        let is_routed = delivered.is_some() || events.iter().any(|event| event.oif.is_some());
+        let routing =
+            reached(Stage::TapRouting).and_then(|event| self.rules.routing_rule(event, is_routed));
+        let ip = if headers.addresses?.1.is_ipv6() { "ip -6" } else { "ip" };
+        let routing_hint = format!(
+            "exempt the pod CIDR from that rule. On {node}, `{ip} rule; {ip} route show table all` shows it"
+        );
+        if let Some(rule) = routing.as_ref().filter(|_| !is_routed) {
+            let message = format!("on {node}, {rule} discards {subject}");
+            return Some(Finding::new(Evidence::Rule, message, routing_hint));
+        }
+        let (evidence, place, hint) = match (leaving.and_then(|it| it.oif.as_ref()), delivered) {
+            (Some(device), _)
+                if self.probe.needs_snat && headers.addresses?.0 == self.probe.from =>
+            {
+                (
+                    Evidence::Node,
+                    format!("leaving through {device} without SNAT"),
+                    format!(
+                        "look for a notrack rule on {node}: `nft list ruleset; iptables-legacy-save -t raw`"
+                    ),
+                )
+            }
+            (Some(device), _) => (
+                Evidence::Forwarded,
+                format!(
+                    "leaving through {device}, from {} to {}",
+                    headers.addresses?.0,
+                    headers.destination()?
+                ),
+                format!(
+                    "check these addresses, the network beyond {device}, and the filters that `tc qdisc show; \
+                     nft list ruleset netdev` lists on both nodes"
+                ),
+            ),
+            (None, Some(_)) => (
+                Evidence::Forwarded,
+                "being delivered to the host".to_owned(),
+                format!(
+                    "look for a transparent proxy or an ingress filter on {node}: `nft list ruleset; tc qdisc show`"
+                ),
+            ),
+            (None, None) => (
+                Evidence::Node,
+                describe_place(events.last()?),
+                format!(
+                    "no nftables rule drops it. On {node}, look at `iptables-legacy-save; ip6tables-legacy-save; \
+                     {ip} rule; ip xfrm policy; sysctl -ar 'rp_filter|forwarding'`"
+                ),
+            ),
+        };
+        let message = format!("on {node}, {subject} was last seen {place}");
+        Some(match routing.filter(|_| evidence == Evidence::Forwarded) {
+            Some(rule) => {
+                Finding::new(evidence, format!("{message}, following {rule}"), routing_hint)
+            }
+            None if lacks_dnat && leaving.is_some() => {
+                let hint = format!(
+                    "no Service proxy has translated the ClusterIP. Check that kube-proxy runs on {node}: \
+                     `kubectl -n kube-system get pod -o wide`; with SERVICE_PROXY=on, run `agent services`"
+                );
+                Finding::new(evidence, message, hint)
+            }
+            None => Finding::new(evidence, message, hint),
+        })
+    }
+
+    fn blame(&mut self, event: &Event, action: &str) -> Finding {
+        let node = self.node;
+        let text = self.rules.nftables_rule(event).map(|text| format!(" ({text})"));
+        let message =
+            format!("on {node}, {}{} {action}", event.location(), text.unwrap_or_default());
+        let hint = if is_weft_table(&event.table) {
+            format!(
+                "this rule follows from weft's settings: run `agent status` and `agent config --running` on {node}"
+            )
+        } else {
+            let list = event.list_command();
+            format!(
+                "let pod traffic pass that chain, as docs/ports.md describes. On {node}, {list} shows its rules"
+            )
+        };
+        Finding::new(Evidence::Rule, message, hint)
+    }
+}
+
+/// Names the place of an event. The tap's own chains are gone by the time an operator looks for them.
+fn describe_place(event: &Event) -> String {
+    let places = [
+        (Stage::TapArriving, "entering the prerouting hook"),
+        (Stage::TapRouting, "just before the routing decision"),
+        (Stage::TapForwarding, "entering the forward hook"),
+        (Stage::TapMade, "entering the output hook"),
+    ];
+    match places.into_iter().find(|(stage, _)| event.is_in_tap(*stage)) {
+        Some((_, place)) => place.to_owned(),
+        None => format!("in chain {} {}", event.table, event.chain),
+    }
+}

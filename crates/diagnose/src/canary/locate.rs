@@ -1,0 +1,95 @@
+//! Traces a failing probe through this node's nftables rules.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use weft_config::Config;
+use weft_netlink::socket::NetlinkError;
+use weft_netlink::uapi::IPPROTO_UDP;
+use weft_nftables::expr::Rule;
+use weft_nftables::read::{Scope, for_each_rule};
+use weft_proto::Family;
+
+use super::explain::{Evidence, Explainer, Finding, HostRules};
+use super::packet::Probe;
+use crate::kernel::routing::Routing;
+use crate::kernel::routing_rules;
+use crate::nftrace::{self, Event, Limits};
+use crate::tap::{Taps, open_netfilter};
+
+/// The interval between the flows of a probe that is being traced.
+pub(super) const RESEND_INTERVAL: Duration = Duration::from_millis(150);
+/// Each node sees at least two flows in this time.
+const TRACE_DURATION: Duration = Duration::from_millis(400);
+const MAX_TRACED_PACKETS: usize = 16;
+/// The length of the UDP, VXLAN and inner Ethernet headers.
+const VXLAN_HEADERS_LEN: u32 = 30;
+
+/// Waits for the packets with this token, and explains what happens to them on this node.
+pub(super) async fn trace(taps: &Taps, config: &Config, probe: Probe, token: u32) -> Finding {
+    let (name, vxlan_port) = (config.node_name.clone(), config.vxlan_port);
+    let is_service = config.kubernetes.service_address() == Some(probe.to);
+    let explain = move || -> Result<Finding, NetlinkError> {
+        let limits = Limits { timeout: TRACE_DURATION, packets: MAX_TRACED_PACKETS };
+        let routing = Routing::open()?;
+        let (_, packets) =
+            nftrace::collect(&routing, || match_token(probe, token, vxlan_port), limits, || true)?;
+        let rules = &mut KernelRules { routing, protocol: probe.protocol_number() };
+        Ok(Explainer { node: &name, probe, is_service, rules }.explain(&packets))
+    };
+    let (sender, receiver) = oneshot::channel();
+    let result = async {
+        taps.spawn(move || drop(sender.send(explain())))?;
+        receiver.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    };
+    result.await.unwrap_or_else(|why: String| {
+        let node = &config.node_name;
+        Finding::new(
+            Evidence::Nothing,
+            format!("{node} cannot trace it: {why}"),
+            format!("look at `nft list ruleset; ip rule` on {node}"),
+        )
+    })
+}
+
+/// Returns the rules that match the requests and replies, also inside VXLAN.
+fn match_token(probe: Probe, token: u32, vxlan_port: u16) -> Vec<Rule> {
+    let family = Family::of(probe.from);
+    let inner_offset = VXLAN_HEADERS_LEN + if family.is_ipv6() { 40 } else { 20 };
+    let rules = |(offset, value): (u32, u32)| {
+        let plain = Rule::default().family(family).l4proto(probe.protocol_number());
+        let tunneled = Rule::default().l4proto(IPPROTO_UDP).dport(vxlan_port, vxlan_port);
+        [plain.transport_word(offset, value), tunneled.transport_word(inner_offset + offset, value)]
+    };
+    probe.token_fields(token).into_iter().flat_map(rules).collect()
+}
+
+struct KernelRules {
+    routing: Routing,
+    protocol: u8,
+}
+
+impl HostRules for KernelRules {
+    fn nftables_rule(&mut self, event: &Event) -> Option<String> {
+        let (_, table) = event.table.split_once(' ')?;
+        let (scope, mut found) = (Scope::chain(event.family, table, &event.chain), None);
+        for_each_rule(&mut open_netfilter().ok()?, scope, |rule| {
+            if Some(rule.handle) == event.rule {
+                found = Some(rule.without_annotations().to_string());
+            }
+        })
+        .ok()?;
+        found
+    }
+
+    fn routing_rule(&mut self, event: &Event, is_routed: bool) -> Option<String> {
+        let packet = routing_rules::Packet {
+            from: event.addresses?.0,
+            to: event.destination()?,
+            protocol: self.protocol,
+            iif: event.iif.as_deref()?,
+            mark: event.mark,
+        };
+        routing_rules::explain(&mut self.routing, &packet, is_routed)
+    }
+}

@@ -1,0 +1,217 @@
+//! The canary: a pod made of a veth pair and a packet socket. It opens new connections along the paths
+//! that pods use, so that status notices an outage whatever its cause. See docs/design/canary.md.
+//!
+//! ```text
+//! plan ─► round ─► prober ─► socket ─► endpoint (veth pair and addresses)
+//!           ├─► verdicts ─► status
+//!           └─► locate ─► explain
+//! ```
+
+mod endpoint;
+mod explain;
+mod locate;
+mod packet;
+mod plan;
+mod prober;
+mod round;
+mod socket;
+mod verdicts;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, sleep_until, timeout};
+use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::IpamService;
+use weft_config::Config;
+use weft_dataplane::{DataplaneHandle, canary_link};
+use weft_host::lock;
+use weft_host::pending_tasks::PendingTasks;
+use weft_kube::Kube;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::PeerNet;
+use weft_overlay::monitor::OverlayMonitor;
+use weft_proto::api::canary::{CanaryCheck, CanaryResult, CanaryStatus, CheckState};
+use weft_proto::api::{Condition, Health, Reason};
+use weft_proto::id::NodeId;
+use weft_proto::wire::v1::NodeRecord;
+use weft_status::canary::list_checks;
+
+use self::endpoint::Endpoint;
+pub(crate) use self::endpoint::RecentAddresses;
+use self::prober::{MAX_CONCURRENT_REQUESTS, Prober};
+use self::round::Rounds;
+use self::verdicts::Verdicts;
+use crate::tap::Taps;
+
+/// The interval between rounds while nothing changes.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// The first interval after a start or a change of peers. It doubles with each round.
+const INITIAL_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause between rounds while a check fails.
+const FAILING_INTERVAL: Duration = Duration::from_secs(2);
+/// The minimum pause between rounds. It lets a batch of changes to the host end.
+const MIN_PAUSE: Duration = Duration::from_millis(200);
+/// Changes to the host or the peers start at most one round in this time.
+const MIN_TRIGGER_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout of a round for `agent test`, which allows six seconds for the whole step.
+const TEST_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// What the canary needs from the rest of the agent.
+pub struct CanaryInputs {
+    /// The agent's configuration.
+    pub config: Arc<Config>,
+    /// The connections to the other agents.
+    pub mesh: MeshHandle,
+    /// This node's replica of the ledger.
+    pub consensus: ConsensusHandle,
+    /// Knows which addresses are free.
+    pub ipam: Arc<IpamService>,
+    /// Reports changes to the host.
+    pub dataplane: DataplaneHandle,
+    /// Knows which tunnels are down.
+    pub monitor: Arc<OverlayMonitor>,
+    /// The client for the API server, if this node is in Kubernetes.
+    pub kube: Option<Kube>,
+    /// Whether a previous CNI plugin remains, which may use addresses that weft considers free.
+    pub is_migrating: bool,
+}
+
+/// The handle to this node's canary.
+pub struct Canary {
+    /// `None` if the canary is off.
+    rounds: Option<Rounds>,
+    status: Mutex<CanaryStatus>,
+}
+
+fn idle_status(reason: impl Into<String>) -> CanaryStatus {
+    CanaryStatus { idle_reason: Some(reason.into()), ..CanaryStatus::default() }
+}
+
+impl Canary {
+    /// Starts the canary. If it is off, removes what an earlier run has left.
+    pub fn start(inputs: CanaryInputs, tasks: &mut PendingTasks) -> Arc<Self> {
+        let CanaryInputs { config, mesh, consensus, ipam, dataplane, monitor, kube, is_migrating } =
+            inputs;
+        if is_migrating || config.canary_skip.is_all() {
+            if let Err(error) = canary_link::remove() {
+                tracing::warn!(%error, "cannot remove the canary's veth pair");
+            }
+            let reason =
+                if is_migrating { "a migration is in progress" } else { "CANARY_SKIP is all" };
+            prober::serve(&mesh, Weak::new());
+            return Arc::new(Self { rounds: None, status: idle_status(reason).into() });
+        }
+        let endpoint = Endpoint::new(ipam.clone(), consensus.clone());
+        tasks.add(endpoint.clone().follow_addresses());
+        tasks.add(endpoint.clone().serve());
+        let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
+        let prober =
+            Arc::new(Prober { config, mesh, consensus, endpoint, taps: Taps::default(), permits });
+        prober::serve(&prober.mesh, Arc::downgrade(&prober));
+        let rounds = Rounds { prober, dataplane, monitor, kube, api_check: Mutex::default() };
+        let canary =
+            Arc::new(Self { rounds: Some(rounds), status: idle_status("starting").into() });
+        tasks.add(canary.clone().run(ipam));
+        canary
+    }
+
+    /// Returns the results of the last round.
+    pub fn status(&self) -> CanaryStatus {
+        lock(&self.status).clone()
+    }
+
+    pub(crate) fn recent_addresses(&self) -> RecentAddresses {
+        self.rounds.as_ref().map(|it| it.prober.endpoint.recent_addresses()).unwrap_or_default()
+    }
+
+    /// Runs a separate round for `agent test`, with the nodes that have one of these overlay addresses.
+    pub(crate) async fn test(&self, participants: &[IpAddr]) -> CanaryStatus {
+        let Some(rounds) = &self.rounds else { return self.status() };
+        let mut candidates = rounds.candidates();
+        candidates.retain(|record| record.overlay.iter().any(|it| participants.contains(it)));
+        let mut verdicts = Verdicts::for_single_round();
+        match timeout(TEST_TIMEOUT, rounds.run(&candidates, &mut verdicts)).await {
+            Ok(result) => result.unwrap_or_else(idle_status),
+            // An earlier failure still counts, but an earlier success must not pass the test.
+            Err(_) if condition(&self.status()).is_some() => self.status(),
+            Err(_) => idle_status("its round timed out"),
+        }
+    }
+
+    async fn run(self: Arc<Self>, ipam: Arc<IpamService>) {
+        let Some(rounds) = &self.rounds else { return };
+        let mesh = &rounds.prober.mesh;
+        ipam.wait_admitted().await;
+        while !rounds.dataplane.status().in_sync {
+            sleep(MIN_PAUSE).await;
+        }
+        let (mut host_changes, mut views) = (rounds.dataplane.watch_host(), mesh.watch());
+        let (mut verdicts, mut backoff) = (Verdicts::default(), INITIAL_INTERVAL);
+        loop {
+            let (started, candidates) = (Instant::now(), rounds.candidates());
+            host_changes.mark_unchanged();
+            let status = rounds.run(&candidates, &mut verdicts).await.unwrap_or_else(|reason| {
+                verdicts = Verdicts::default();
+                idle_status(reason)
+            });
+            let is_failing = status.results.iter().any(|it| it.state == CheckState::Failing);
+            *lock(&self.status) = status;
+            if verdicts.is_confirming() {
+                sleep(MIN_PAUSE).await;
+                continue;
+            }
+            let peers_change = async {
+                while preferred_sessions(&rounds.candidates()) == preferred_sessions(&candidates) {
+                    views.changed().await.ok()?;
+                }
+                Some(())
+            };
+            tokio::select! {
+                () = sleep(if is_failing { FAILING_INTERVAL } else { backoff }) => {
+                    backoff = IDLE_INTERVAL.min(backoff * 2);
+                    continue;
+                }
+                Ok(()) = host_changes.changed() => verdicts.record_host_change(Instant::now()),
+                Some(()) = peers_change => backoff = INITIAL_INTERVAL,
+            }
+            let earliest = started + MIN_TRIGGER_INTERVAL.min(backoff);
+            sleep_until(earliest.max(Instant::now() + MIN_PAUSE).into()).await;
+        }
+    }
+}
+
+fn preferred_sessions(candidates: &[Arc<NodeRecord>]) -> Vec<(NodeId, u64)> {
+    candidates.iter().take(plan::MAX_PEERS).map(|it| (it.node, it.incarnation)).collect()
+}
+
+/// Returns the condition for the failing checks, if there are any.
+pub fn condition(status: &CanaryStatus) -> Option<Condition> {
+    let failing = || status.results.iter().filter(|result| result.state == CheckState::Failing);
+    let traced = failing().find(|result| result.location.is_some()).or_else(|| failing().next())?;
+    let paths = list_checks(&status.results, CheckState::Failing, CanaryCheck::describe_path);
+    let mut message = format!("new pod connections fail {}", paths.join(", "));
+    let mut hint = "run `agent test`";
+    if let Some(location) = &traced.location {
+        message = format!("{message}. {}", location.message);
+        hint = &location.hint;
+    }
+    let exemption = |CanaryResult { check, .. }: &CanaryResult| {
+        let mut of_path = status.results.iter().filter(|it| it.check.path == check.path);
+        let works_partly = of_path.any(|it| it.state == CheckState::Verified);
+        if works_partly { check.to_string() } else { check.path.as_str().to_owned() }
+    };
+    let exemptions = Vec::from_iter(BTreeSet::from_iter(failing().map(exemption)));
+    let hint = format!("{hint}. If this is intended, add {} to CANARY_SKIP", exemptions.join(","));
+    let subjects = BTreeSet::from_iter(failing().map(|result| result.check.path.as_str()));
+    Some(Condition::new(Health::Degraded, Reason::PodPathFailing, message, hint).about(subjects))
+}
+
+/// Decodes a frame and a request from another node, for the fuzz target. Returns the frame, encoded again.
+pub(crate) fn reencode_frame(bytes: &[u8]) -> Option<Vec<u8>> {
+    let _ = serde_json::from_slice::<prober::Request>(bytes);
+    packet::Packet::decode(bytes).map(packet::Packet::encode)
+}

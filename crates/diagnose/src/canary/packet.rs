@@ -1,0 +1,160 @@
+//! The canary's packets. A request and its reply carry a random token, which survives NAT.
+//!
+//! Over TCP, they are a SYN whose sequence number is the token, and a SYN-ACK. Over UDP, they are a
+//! QUIC packet of a reserved version whose connection IDs are the token, and a Version Negotiation
+//! packet (RFC 8999). So any TCP server answers, and so does every agent's mesh port.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+use weft_dataplane::canary_link::{CANARY_MAC, GATEWAY_MAC};
+use weft_netlink::codec::be32;
+use weft_netlink::ip_frame::IpPacket;
+use weft_netlink::tcp_segment::{ACK, RST, SYN, Segment};
+use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_proto::api::canary::Transport;
+use weft_proto::names::PROBE_PORT;
+
+const UDP_HEADER_LEN: usize = 8;
+const QUIC_LONG_HEADER: u8 = 0xc0;
+/// RFC 9000 reserves this version for provoking version negotiation.
+const QUIC_RESERVED_VERSION: u32 = 0x7a7a_7a7a;
+const QUIC_CONNECTION_ID_OFFSET: usize = 6;
+/// The flags, the version, and two connection IDs with their lengths.
+const QUIC_HEADER_LEN: usize = 15;
+/// A QUIC server ignores shorter datagrams.
+const QUIC_MIN_DATAGRAM_LEN: usize = 1200;
+
+/// A connection attempt from a canary, without its source port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Probe {
+    pub from: IpAddr,
+    pub to: SocketAddr,
+    pub protocol: Transport,
+    /// Whether a reply counts only after SNAT. Unlike an external host, a node can also reply to a pod address.
+    #[serde(skip)]
+    pub needs_snat: bool,
+}
+
+impl Probe {
+    pub(super) fn protocol_number(self) -> u8 {
+        if self.protocol == Transport::Tcp { IPPROTO_TCP } else { IPPROTO_UDP }
+    }
+
+    /// Returns the offsets in the transport header, and the values, that identify a request or a reply.
+    pub(super) fn token_fields(self, token: u32) -> Vec<(u32, u32)> {
+        match self.protocol {
+            Transport::Tcp => vec![(4, token), (8, token.wrapping_add(1))],
+            Transport::Udp => vec![((UDP_HEADER_LEN + QUIC_CONNECTION_ID_OFFSET) as u32, token)],
+        }
+    }
+
+    pub(super) fn request(self, source_port: u16, token: u32) -> Packet {
+        let Self { from, to, protocol, .. } = self;
+        Packet { from: (from, source_port).into(), to, protocol, kind: Kind::Request, token }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Request,
+    Reply,
+    /// Aborts a TCP handshake, so that the server's application never sees the connection.
+    Reset,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Packet {
+    pub from: SocketAddr,
+    pub to: SocketAddr,
+    pub protocol: Transport,
+    pub kind: Kind,
+    pub token: u32,
+}
+
+impl Packet {
+    /// Returns a packet of the same flow in the opposite direction.
+    pub(super) fn response(self, kind: Kind) -> Self {
+        Self { from: self.to, to: self.from, kind, ..self }
+    }
+
+    pub(super) fn udp_payload(self) -> Vec<u8> {
+        let is_request = self.kind == Kind::Request;
+        let version = if is_request { QUIC_RESERVED_VERSION } else { 0 };
+        let id = [&[size_of::<u32>() as u8][..], &self.token.to_be_bytes()].concat();
+        let mut payload = [&[QUIC_LONG_HEADER][..], &version.to_be_bytes(), &id, &id].concat();
+        if is_request && self.to.port() != PROBE_PORT {
+            payload.resize(QUIC_MIN_DATAGRAM_LEN, 0);
+        }
+        payload
+    }
+
+    pub(super) fn encode(self) -> Vec<u8> {
+        let Self { from, to, token, .. } = self;
+        if self.protocol == Transport::Udp {
+            let payload = self.udp_payload();
+            let len = (UDP_HEADER_LEN + payload.len()) as u16;
+            let after_ports = &[&len.to_be_bytes()[..], &[0, 0], &payload].concat();
+            return IpPacket { from, to, protocol: IPPROTO_UDP, after_ports }
+                .encode(CANARY_MAC, GATEWAY_MAC);
+        }
+        let (sequence, acknowledgment, flags) = match self.kind {
+            Kind::Request => (token, 0, SYN),
+            Kind::Reply => (!token, token.wrapping_add(1), SYN | ACK),
+            Kind::Reset => (token.wrapping_add(1), 0, RST),
+        };
+        Segment { from, to, sequence, acknowledgment, flags }.encode(CANARY_MAC, GATEWAY_MAC)
+    }
+
+    /// Decodes a request or a reply. A TCP reset is neither, because firewalls send resets too.
+    pub(super) fn decode(frame: &[u8]) -> Option<Self> {
+        if let Some(Segment { from, to, sequence, acknowledgment, flags }) = Segment::decode(frame)
+        {
+            let (kind, token) = match flags & (SYN | ACK | RST) {
+                SYN => (Kind::Request, sequence),
+                flags if flags == SYN | ACK => (Kind::Reply, acknowledgment.wrapping_sub(1)),
+                _ => return None,
+            };
+            return Some(Self { from, to, protocol: Transport::Tcp, kind, token });
+        }
+        let IpPacket { from, to, protocol, after_ports } = IpPacket::decode(frame)?;
+        let payload =
+            after_ports.get(4..)?.get(..QUIC_HEADER_LEN).filter(|_| protocol == IPPROTO_UDP)?;
+        let kind = match be32(&payload[1..5])? {
+            QUIC_RESERVED_VERSION => Kind::Request,
+            0 => Kind::Reply,
+            _ => return None,
+        };
+        let token = be32(&payload[QUIC_CONNECTION_ID_OFFSET..][..4])?;
+        Some(Self { from, to, protocol: Transport::Udp, kind, token })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn packets_round_trip_and_have_their_token_where_a_trace_expects_it(
+            is_ipv4: bool, is_tcp: bool, token: u32, at in 0..54_usize, byte: u8,
+        ) {
+            let to: SocketAddr = if is_ipv4 { "192.0.2.1:6783" } else { "[fd00::1]:6785" }.parse().unwrap();
+            let protocol = if is_tcp { Transport::Tcp } else { Transport::Udp };
+            let probe = Probe { from: to.ip(), to, protocol, needs_snat: false };
+            let request = probe.request(61_000, token);
+            for packet in [request, request.response(Kind::Reply)] {
+                let mut frame = packet.encode();
+                assert_eq!(Packet::decode(&frame), Some(packet));
+                let transport = &frame[if is_ipv4 { 34 } else { 54 }..];
+                let matches = |(offset, value): (u32, u32)| {
+                    transport[offset as usize..].starts_with(&value.to_be_bytes())
+                };
+                assert!(probe.token_fields(token).into_iter().any(matches));
+                assert_eq!(Packet::decode(&frame[..at]), None);
+                frame[at] = byte;
+                Packet::decode(&frame);
+            }
+        }
+    }
+}

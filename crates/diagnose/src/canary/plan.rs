@@ -1,0 +1,132 @@
+//! Lists the checks of one round. Performs no I/O.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use weft_config::Config;
+use weft_proto::Family;
+use weft_proto::api::canary::{CanaryCheck, PodPath, Transport};
+use weft_proto::id::NodeId;
+use weft_proto::names::PROBE_PORT;
+use weft_proto::wire::v1::NodeRecord;
+
+use super::packet::Probe;
+use super::prober::Description;
+
+/// Number of other nodes in a round, whatever the size of the cluster.
+pub(super) const MAX_PEERS: usize = 2;
+
+/// Another node whose canary is running.
+#[derive(Debug, Clone)]
+pub(super) struct Peer {
+    pub record: Arc<NodeRecord>,
+    pub canary: Description,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct PlannedCheck {
+    pub check: CanaryCheck,
+    pub probe: Probe,
+    /// The node whose canary is at the other end.
+    pub peer: Option<NodeId>,
+    /// The session of the agent at the other end, or 0.
+    pub session: u64,
+}
+
+/// Returns the checks of a canary with these addresses, on a node with these underlay addresses.
+pub(super) fn plan(
+    config: &Config,
+    addresses: &[IpAddr],
+    underlay: &[IpAddr],
+    peers: &[Peer],
+) -> Vec<PlannedCheck> {
+    let peers = &peers[..peers.len().min(MAX_PEERS)];
+    let mut checks = Vec::new();
+    for (own, protocol) in addresses.iter().flat_map(|own| Transport::ALL.map(|it| (*own, it))) {
+        let family = Family::of(own);
+        let in_family = |all: &[IpAddr]| all.iter().copied().find(|it| Family::of(*it) == family);
+        let mut add = |path, peer: Option<&Peer>, from, to: (IpAddr, u16)| {
+            let record = peer.map(|peer| &peer.record);
+            let name = record.map(|record| record.name.clone());
+            checks.push(PlannedCheck {
+                check: CanaryCheck { path, peer: name, family, protocol },
+                probe: Probe { from, to: to.into(), protocol, needs_snat: path == PodPath::Egress },
+                peer: record.map(|record| record.node).filter(|_| path != PodPath::Egress),
+                session: record.map_or(0, |record| record.incarnation),
+            });
+        };
+        add(PodPath::Local, None, own, (own, PROBE_PORT));
+        for peer in peers {
+            let Some(theirs) = in_family(&peer.canary.addresses) else { continue };
+            add(PodPath::ToNode, Some(peer), own, (theirs, PROBE_PORT));
+            add(PodPath::FromNode, Some(peer), theirs, (own, PROBE_PORT));
+        }
+        let is_served =
+            |to: &SocketAddr| protocol == Transport::Tcp && Family::of(to.ip()) == family;
+        if let Some(service) = config.kubernetes.service_address().filter(is_served) {
+            add(PodPath::Service, None, own, (service.ip(), service.port()));
+        }
+        let has_snat = |to: &IpAddr| {
+            config.masquerade && !config.no_masquerade_cidrs.iter().any(|net| net.contains(to))
+        };
+        let reachable =
+            |peer: &&Peer| in_family(underlay).is_some() && !peer.record.is_behind_nat();
+        let egress = peers.iter().filter(reachable).find_map(|peer| {
+            let port = match protocol {
+                Transport::Tcp => peer.canary.tcp_port?,
+                Transport::Udp => peer.record.mesh_port,
+            };
+            let to = (in_family(&peer.record.underlay).filter(has_snat)?, port);
+            weft_overlay::connect::forbidden_reason(to.into()).is_none().then_some((peer, to))
+        });
+        if let Some((peer, to)) = egress {
+            add(PodPath::Egress, Some(peer), own, to);
+        }
+    }
+    checks.retain(|planned| !config.canary_skip.contains(&planned.check));
+    checks.sort_by(|a, b| a.check.cmp(&b.check));
+    checks
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_config::{Flags, MapEnv};
+
+    use super::*;
+
+    fn plan_for(peer_count: u16, settings: &[(&str, &str)]) -> Vec<PlannedCheck> {
+        let both = |subnet: u8, host: u16| {
+            let [high, low] = host.to_be_bytes();
+            vec![
+                IpAddr::from([10, subnet, high, low]),
+                [0xfd00, subnet.into(), 0, 0, 0, 0, 0, host].into(),
+            ]
+        };
+        let peer = |number| Peer {
+            record: Arc::new(NodeRecord {
+                name: format!("n{number}"),
+                underlay: both(0, number),
+                ..NodeRecord::default()
+            }),
+            canary: Description { addresses: both(32, number), tcp_port: Some(6782) },
+        };
+        let config = Config::parse(&MapEnv::new(settings.iter().copied()), &Flags::new()).unwrap();
+        plan(&config, &both(32, 0), &both(0, 0), &Vec::from_iter((1..=peer_count).map(peer)))
+    }
+
+    #[test]
+    fn the_number_of_checks_does_not_grow_with_the_cluster() {
+        let count = |peers| plan_for(peers, &[("KUBERNETES_SERVICE_HOST", "10.96.0.1")]).len();
+        assert_eq!([0, 1, 2, 5000].map(count), [5, 17, 25, 25]);
+    }
+
+    #[test]
+    fn egress_is_checked_only_with_snat() {
+        let count = |setting| {
+            plan_for(2, &[setting]).iter().filter(|it| it.check.path == PodPath::Egress).count()
+        };
+        assert_eq!(count(("MASQUERADE", "on")), 4);
+        assert_eq!(count(("MASQUERADE", "off")), 0);
+        assert_eq!(count(("NO_MASQUERADE_CIDRS", "10.0.0.0/16")), 2);
+    }
+}

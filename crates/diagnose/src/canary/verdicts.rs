@@ -1,0 +1,310 @@
+//! Decides from the outcomes of consecutive rounds which checks fail, and which to trace. Performs no
+//! I/O.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use weft_proto::api::canary::{CanaryCheck, CanaryResult, CheckState, PodPath};
+
+use super::explain::{Evidence, Finding};
+
+/// Number of consecutive rounds in which a check must lose all its flows.
+const MIN_LOST_ROUNDS: u32 = 3;
+/// Number of consecutive rounds without a result after which a failure is no longer reported.
+const MAX_INCONCLUSIVE_ROUNDS: u32 = 3;
+/// How long a check that has never passed must fail. The routes or the tunnel may still be missing.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// The same for the Service, because kube-proxy may start later than the agent.
+const SERVICE_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// Minimum age at which a failure is traced again, if this host has changed since.
+const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(10);
+/// Age at which a failure is traced again in any case.
+const MAX_TRACE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The outcome of a check in one round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Outcome {
+    Answered,
+    /// No flow was answered, although the target was able to answer.
+    Lost,
+    /// The host's own packets to the target are lost too: a firewall between the nodes closes the port,
+    /// or `DataPath` reports the tunnel. This is a failure only if a trace finds a rule.
+    HostAlsoFails,
+    /// The target may have been unable to answer.
+    Inconclusive,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Sample {
+    pub check: CanaryCheck,
+    /// The session of the peer's agent, or 0 if the check has no peer.
+    pub session: u64,
+    pub outcome: Outcome,
+}
+
+#[derive(Debug, Clone)]
+struct Trace {
+    /// The check whose packet was traced. The checks that failed with it share its trace.
+    traced_check: CanaryCheck,
+    finding: Finding,
+    at: Instant,
+}
+
+#[derive(Debug, Clone)]
+struct History {
+    session: u64,
+    has_passed: bool,
+    outcome: Outcome,
+    /// When the current series of lost rounds began, and its length.
+    losses: Option<(Instant, u32)>,
+    inconclusive_rounds: u32,
+    trace: Option<Trace>,
+}
+
+impl History {
+    fn new(Sample { session, outcome, .. }: &Sample) -> Self {
+        Self {
+            session: *session,
+            has_passed: false,
+            outcome: *outcome,
+            losses: None,
+            inconclusive_rounds: 0,
+            trace: None,
+        }
+    }
+
+    fn state(&self) -> CheckState {
+        match (self.outcome, self.trace.as_ref().map(|trace| trace.finding.evidence)) {
+            (Outcome::Answered, _) => CheckState::Verified,
+            (Outcome::Lost, None) => CheckState::Retrying,
+            (Outcome::Lost, Some(_)) | (_, Some(Evidence::Rule)) => CheckState::Failing,
+            _ => CheckState::Untested,
+        }
+    }
+
+    fn record(&mut self, outcome: Outcome, now: Instant) {
+        let is_failing = self.state() == CheckState::Failing;
+        let is_lost = matches!(outcome, Outcome::Lost | Outcome::HostAlsoFails);
+        self.inconclusive_rounds = if is_failing && outcome == Outcome::Inconclusive {
+            self.inconclusive_rounds + 1
+        } else {
+            0
+        };
+        if (1..MAX_INCONCLUSIVE_ROUNDS).contains(&self.inconclusive_rounds) {
+            return;
+        }
+        if !is_lost || outcome != self.outcome && !is_failing {
+            self.losses = None;
+            self.trace = None;
+        }
+        if is_lost {
+            let (_, count) = self.losses.get_or_insert((now, 0));
+            *count = count.saturating_add(1);
+        }
+        self.has_passed |= outcome == Outcome::Answered;
+        self.outcome = outcome;
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Verdicts {
+    checks: BTreeMap<CanaryCheck, History>,
+    host_changed_at: Option<Instant>,
+    /// Whether one lost round is a failure.
+    is_single_round: bool,
+}
+
+impl Verdicts {
+    pub(super) fn for_single_round() -> Self {
+        Self { is_single_round: true, ..Self::default() }
+    }
+
+    /// Records a round, and forgets the checks that were not part of it, unless they are failing.
+    pub(super) fn record(&mut self, samples: impl IntoIterator<Item = Sample>, now: Instant) {
+        let mut previous = std::mem::take(&mut self.checks);
+        for sample in samples {
+            let history = previous.remove(&sample.check).filter(|it| it.session == sample.session);
+            let mut history = history.unwrap_or_else(|| History::new(&sample));
+            history.record(sample.outcome, now);
+            self.checks.insert(sample.check, history);
+        }
+        previous.values_mut().for_each(|history| history.record(Outcome::Inconclusive, now));
+        self.checks
+            .extend(previous.into_iter().filter(|(_, it)| it.state() == CheckState::Failing));
+    }
+
+    pub(super) fn record_host_change(&mut self, now: Instant) {
+        self.host_changed_at = Some(now);
+    }
+
+    fn needs_trace(&self, check: &CanaryCheck, history: &History, now: Instant) -> bool {
+        let Some((since, count)) = history.losses.filter(|_| history.inconclusive_rounds == 0)
+        else {
+            return false;
+        };
+        let Some(Trace { traced_check, at, .. }) = &history.trace else {
+            let grace_period = match check.path {
+                _ if history.has_passed => Duration::ZERO,
+                PodPath::Service => SERVICE_GRACE_PERIOD,
+                _ => STARTUP_GRACE_PERIOD,
+            };
+            return self.is_single_round || count >= MIN_LOST_ROUNDS && now >= since + grace_period;
+        };
+        let is_failing = |history: &History| history.state() == CheckState::Failing;
+        let has_changed = self.host_changed_at > Some(*at);
+        if !is_failing(history) {
+            return has_changed && now >= *at + MAX_TRACE_INTERVAL;
+        }
+        let max_age = if has_changed { MIN_TRACE_INTERVAL } else { MAX_TRACE_INTERVAL };
+        now >= *at + max_age || !self.checks.get(traced_check).is_some_and(is_failing)
+    }
+
+    /// Returns the checks that need a trace and can share that of the first one.
+    pub(super) fn due_for_trace(&self, now: Instant) -> Vec<CanaryCheck> {
+        let due = self.checks.iter().filter(|(check, it)| self.needs_trace(check, it, now));
+        // With `HostAlsoFails`, the trace decides the verdict, so only the checks of one tunnel share it.
+        let group = |(check, history): (&CanaryCheck, &History)| {
+            let target =
+                (check.peer.clone(), (check.path == PodPath::Egress).then(|| check.labels()));
+            (history.outcome == Outcome::HostAlsoFails).then_some(target)
+        };
+        let first = due.clone().map(group).min();
+        due.filter(|it| Some(group(*it)) == first).map(|(check, _)| check.clone()).collect()
+    }
+
+    /// Records what the trace of the first of these checks has found.
+    pub(super) fn record_trace(&mut self, checks: &[CanaryCheck], finding: Finding, at: Instant) {
+        let trace = checks.first().cloned().map(|traced_check| Trace { traced_check, finding, at });
+        for (_, history) in self.checks.iter_mut().filter(|(check, _)| checks.contains(check)) {
+            history.trace.clone_from(&trace);
+        }
+    }
+
+    /// Records that a check got a reply while it was traced.
+    pub(super) fn record_reply(&mut self, check: &CanaryCheck, now: Instant) {
+        if let Some(history) = self.checks.get_mut(check) {
+            history.record(Outcome::Answered, now);
+        }
+    }
+
+    /// Returns true if a check is losing its flows, and has no verdict yet.
+    pub(super) fn is_confirming(&self) -> bool {
+        self.checks.values().any(|history| history.losses.is_some() && history.trace.is_none())
+    }
+
+    pub(super) fn results(&self) -> Vec<CanaryResult> {
+        let result = |(check, history): (&CanaryCheck, &History)| {
+            let state = history.state();
+            let trace = history
+                .trace
+                .as_ref()
+                .filter(|it| it.traced_check == *check && state == CheckState::Failing);
+            let location = trace.map(|trace| trace.finding.location.clone());
+            CanaryResult { check: check.clone(), state, location }
+        };
+        self.checks.iter().map(result).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::Family;
+    use weft_proto::api::canary::Transport;
+
+    use super::CheckState::*;
+    use super::Outcome::*;
+    use super::*;
+
+    /// Runs one round per second, with a check for each protocol.
+    struct Rounds {
+        verdicts: Verdicts,
+        now: Instant,
+        session: u64,
+        evidence: Evidence,
+        trace_count: usize,
+    }
+
+    impl Rounds {
+        fn new(evidence: Evidence) -> Self {
+            let (verdicts, now) = (Verdicts::default(), Instant::now());
+            let mut rounds = Self { verdicts, now, session: 1, evidence, trace_count: 0 };
+            assert_eq!(rounds.run(1, [Answered; 2]), [Verified; 2]);
+            rounds
+        }
+
+        fn run(&mut self, count: usize, outcomes: [Outcome; 2]) -> Vec<CheckState> {
+            for _ in 0..count {
+                self.now += Duration::from_secs(1);
+                let sample = |(protocol, outcome)| {
+                    let check = CanaryCheck {
+                        path: PodPath::ToNode,
+                        peer: None,
+                        family: Family::V4,
+                        protocol,
+                    };
+                    Sample { check, session: self.session, outcome }
+                };
+                self.verdicts
+                    .record(Transport::ALL.into_iter().zip(outcomes).map(sample), self.now);
+                let due = self.verdicts.due_for_trace(self.now);
+                self.trace_count += usize::from(!due.is_empty());
+                let finding = Finding::new(self.evidence, String::new(), String::new());
+                self.verdicts.record_trace(&due, finding, self.now);
+            }
+            self.verdicts.results().iter().map(|result| result.state).collect()
+        }
+    }
+
+    #[test]
+    fn three_lost_rounds_are_a_failure_even_without_a_cause() {
+        let mut rounds = Rounds::new(Evidence::Nothing);
+        assert_eq!(rounds.run(2, [Lost, Answered]), [Retrying, Verified]);
+        assert_eq!(rounds.run(1, [Lost, Answered]), [Failing, Verified]);
+        assert_eq!(rounds.run(1, [Inconclusive; 2]), [Failing, Untested]);
+        assert_eq!(rounds.run(1, [Answered; 2]), [Verified; 2]);
+    }
+
+    #[test]
+    fn a_failure_outlasts_a_missed_round_but_not_an_absent_target() {
+        let mut rounds = Rounds::new(Evidence::Rule);
+        rounds.run(3, [Lost; 2]);
+        rounds.verdicts.record([], rounds.now);
+        assert_eq!(rounds.run(1, [Lost; 2]), [Failing; 2]);
+        assert_eq!(rounds.run(3, [Inconclusive, Lost]), [Untested, Failing]);
+    }
+
+    #[test]
+    fn a_busy_or_restarted_peer_is_no_failure() {
+        let mut rounds = Rounds::new(Evidence::Nothing);
+        for _ in 0..5 {
+            assert_eq!(rounds.run(2, [Lost; 2]), [Retrying; 2]);
+            assert_eq!(rounds.run(1, [Inconclusive; 2]), [Untested; 2]);
+        }
+        rounds.session += 1;
+        assert_eq!(rounds.run(10, [Lost; 2]), [Retrying; 2]);
+        assert_eq!(rounds.run(1, [Lost; 2]), [Failing; 2]);
+    }
+
+    #[test]
+    fn a_target_that_the_host_cannot_reach_fails_only_if_a_rule_is_found() {
+        assert_eq!(Rounds::new(Evidence::Rule).run(3, [HostAlsoFails; 2]), [Failing; 2]);
+        let mut rounds = Rounds::new(Evidence::Forwarded);
+        assert_eq!(rounds.run(1000, [HostAlsoFails; 2]), [Untested; 2]);
+        assert_eq!((rounds.trace_count, rounds.verdicts.is_confirming()), (1, false));
+        assert_eq!(rounds.run(1, [Lost; 2]), [Retrying; 2], "the tunnel has just recovered");
+    }
+
+    #[test]
+    fn a_failure_is_traced_again_only_if_its_cause_may_have_changed() {
+        let mut rounds = Rounds::new(Evidence::Rule);
+        rounds.run(100, [Lost; 2]);
+        assert_eq!(rounds.trace_count, 1);
+        rounds.verdicts.record_host_change(rounds.now);
+        rounds.run(100, [Lost; 2]);
+        assert_eq!(rounds.trace_count, 2);
+        assert_eq!(rounds.run(1, [Answered, Lost]), [Verified, Failing]);
+        assert!(rounds.verdicts.results()[1].location.is_some());
+    }
+}
