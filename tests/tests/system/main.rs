@@ -3,6 +3,7 @@
 //! than running them.
 
 mod apiserver;
+mod canary;
 mod chaos;
 mod chart;
 mod churn;

@@ -35,6 +35,8 @@ use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, binaries, bpf_maps, w
 const PORT: u16 = 8080;
 const SERVICE_IP: &str = "10.96.0.10";
 const CLIENT_PORT: u16 = 40_000;
+/// The canary's packets always take the slow path, and must not count as those of a test.
+const NOT_CANARY: &str = "iifname != weft-canary oifname != weft-canary";
 
 /// Installs nftables rules that count packets on the forward hook, drop packets that conntrack
 /// considers invalid, as kube-proxy does, and DNAT [`SERVICE_IP`] to `server`.
@@ -45,7 +47,7 @@ fn install_proxy_rules(node: &Node, server: IpAddr) -> Result {
             chain forward {{
                 type filter hook forward priority -5;
                 ct state invalid drop
-                counter name seen
+                {NOT_CANARY} counter name seen
             }}
             chain services {{
                 type nat hook prerouting priority dstnat;
@@ -274,7 +276,9 @@ fn service_and_direct_connections_from_one_port_stay_separate() -> Result {
 
 /// Installs counters for the IPv4 and IPv6 packets that a node forwards on the slow path.
 pub(crate) fn install_forward_counters(node: &Node) -> Result {
-    let rules = "table ip proxy { counter seen { }; chain f { type filter hook forward priority -5; counter name seen; }; }";
+    let rules = format!(
+        "table ip proxy {{ counter seen {{ }}; chain f {{ type filter hook forward priority -5; {NOT_CANARY} counter name seen; }}; }}"
+    );
     node.exec(&["nft", &format!("{rules}; {}", rules.replace(" ip ", " ip6 "))]).map(drop)
 }
 

@@ -77,8 +77,12 @@ fn no_packet_is_lost_while_rules_change_constantly() -> Result {
     const DURATION: Duration = Duration::from_secs(8);
     let lab = start_lab("bc")?;
     for node in lab.cluster.nodes() {
-        node.exec(&["nft", "table inet other { counter invalid_packets {}; set s { type mark; }; chain c { \
-            type filter hook forward priority -5; ct state invalid counter name invalid_packets drop; }; }"])?;
+        node.exec(&[
+            "nft",
+            "table inet other { counter invalid_packets {}; set s { type mark; }; chain c { \
+            type filter hook forward priority -5; iifname != weft-canary oifname != weft-canary \
+            ct state invalid counter name invalid_packets drop; }; }",
+        ])?;
     }
     open_each_kind(&lab)?;
     let (client, start) = (lab.pod('a'), Instant::now());

@@ -57,8 +57,14 @@ fn open_netfilter(node: &Node) -> Result<NetlinkSocket> {
     Ok(node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER as isize))??)
 }
 
+/// Returns the number of conntrack entries, except those of the node's canary.
 fn conntrack_count(node: &Node) -> Result<usize> {
-    Ok(node.exec(&["sysctl", "-n", "net.netfilter.nf_conntrack_count"])?.trim().parse()?)
+    let addresses = crate::canary::testbed::canary_status(node)?.addresses;
+    let is_canary = |line: &&str| addresses.iter().any(|it| line.contains(&format!("={it} ")));
+    let of_canary = node.exec(&["conntrack", "-L"])?.lines().filter(is_canary).count();
+    let all: usize =
+        node.exec(&["sysctl", "-n", "net.netfilter.nf_conntrack_count"])?.trim().parse()?;
+    Ok(all.saturating_sub(of_canary))
 }
 
 fn tuple_of(connection: &Connection) -> Result<Tuple> {

@@ -1,0 +1,101 @@
+//! The canary takes nothing from pods, and raises no false alarm.
+
+use anyhow::ensure;
+use serde_json::json;
+use weft_proto::api::Reason;
+use weft_proto::api::canary::{CheckState, PodPath, Transport};
+use weft_tests::conditions::{CONDITION_TIMEOUT, find_condition};
+use weft_tests::policy_lab::PolicyLab;
+use weft_tests::{Cluster, Node, Result, wait_until};
+
+use super::testbed::{canary_status, wait_verified};
+use crate::diagnose::{run_agent, wait_for_output};
+
+/// Waits for `is_done`, and fails if `node` has raised the alarm meanwhile.
+fn wait_without_alarm(node: &Node, what: &str, is_done: impl Fn() -> Result<bool>) -> Result {
+    let mut alarm = None;
+    wait_until(what, CONDITION_TIMEOUT, || {
+        alarm = find_condition(&node.status()?, &Reason::PodPathFailing);
+        Ok(alarm.is_some() || is_done()?)
+    })?;
+    ensure!(alarm.is_none(), "while waiting for {what}: {alarm:?}");
+    Ok(())
+}
+
+#[test]
+fn pods_get_every_address_including_those_of_the_canaries() -> Result {
+    let cluster =
+        Cluster::builder().nodes(2).range("10.32.0.0/28").env("LEASE_COOLDOWN", "1s").start()?;
+    let pods = cluster.add_pods_on(&[1, 2])?;
+    let mut borrowed = wait_verified(cluster.node(1), 8)?.addresses;
+    borrowed.extend(wait_verified(cluster.node(2), 8)?.addresses);
+    let more = cluster.add_pods_on(&[1; 10])?;
+    for address in borrowed {
+        ensure!(more.iter().any(|pod| pod.address() == address), "no pod has {address}");
+        pods.iter().try_for_each(|pod| pod.wait_ping(address, CONDITION_TIMEOUT).map(drop))?;
+    }
+    for node in cluster.nodes() {
+        wait_without_alarm(node, "the canary to pause", || {
+            Ok(canary_status(node)?.idle_reason.is_some())
+        })?;
+        ensure!(node.exec(&["ip", "route", "show", "dev", "weft-canary"])?.trim().is_empty());
+    }
+    more[0].detach()?;
+    ensure!(wait_verified(cluster.node(1), 2)?.addresses == [more[0].address()]);
+    Ok(())
+}
+
+#[test]
+fn default_deny_does_not_apply_and_no_flow_is_shown() -> Result {
+    let mut lab = PolicyLab::start(|builder| builder.env("FLOW_HISTORY", "on"))?;
+    lab.add_nine_pods()?;
+    for namespace in ["x", "y", "z"] {
+        let policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": {"namespace": namespace, "name": "deny"},
+            "spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]},
+        });
+        lab.api.put(&policy)?;
+    }
+    lab.converge()?;
+    let node = lab.cluster.node(1);
+    let address = wait_verified(node, 12)?.addresses[0].to_string();
+    wait_for_output(node, "test", 0, &["36 new connections from a pod's address got an answer\n"])?;
+    let flows = run_agent(node, "flows --all -o json")?;
+    flows.assert_output(0, &[])?;
+    ensure!(node.exec(&["conntrack", "-L"])?.contains(&address));
+    ensure!(!flows.text.contains(&address), "{}", flows.text);
+    let map: serde_json::Value = node.request("GET", "/v1/map", b"")?.json()?;
+    ensure!(map["flows"] == 0, "{map}");
+    Ok(())
+}
+
+#[test]
+fn a_frozen_peer_a_closed_port_and_a_deleted_veth_raise_no_alarm() -> Result {
+    let cluster = Cluster::builder().nodes(2).start()?;
+    let (node, peer) = (cluster.node(1), cluster.node(2));
+    let wait_for_count = |what, count| {
+        // Any change to the host starts a round.
+        node.exec(&["nft", "table inet other; delete table inet other"])?;
+        wait_without_alarm(node, what, || {
+            let results = canary_status(node)?.results;
+            Ok(results.iter().filter(|it| it.state == CheckState::Verified).count() == count)
+        })
+    };
+    wait_for_count("all checks", 8)?;
+    peer.freeze()?;
+    wait_for_count("only the local checks", 2)?;
+    node.exec(&["ip", "link", "del", "weft-canary"])?;
+    peer.exec(&["ip", "route", "flush", "dev", "weft-canary"])?;
+    peer.thaw()?;
+    wait_for_count("the repairs", 8)?;
+
+    let firewall = "table inet other { chain input { type filter hook input priority 0; tcp dport 6782 drop; }; }";
+    peer.exec(&["nft", firewall])?;
+    wait_for_count("the closed port", 7)?;
+    let untested =
+        canary_status(node)?.results.into_iter().filter(|it| it.state == CheckState::Untested);
+    let untested = Vec::from_iter(untested.map(|it| (it.check.path, it.check.protocol)));
+    ensure!(untested == [(PodPath::Egress, Transport::Tcp)], "{untested:?}");
+    wait_for_output(node, "test", 0, &["1 could not be tested"])
+}

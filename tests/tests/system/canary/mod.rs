@@ -1,0 +1,5 @@
+//! The canary, compared with real pods.
+
+mod failures;
+mod harmless;
+pub(crate) mod testbed;
