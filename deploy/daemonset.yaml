@@ -302,7 +302,8 @@ spec:
               # sysctls under /proc/sys/net, and read iptables-legacy's FORWARD chain.
               # DAC_OVERRIDE: tarballs and installers often leave /opt/cni/bin owned by another
               # user, and without this capability root cannot write there.
-              # NET_RAW: the load balancer sends ARP and NDP, and MULTICAST sends IGMP and MLD.
+              # NET_RAW: the canary sends probes, the load balancer sends ARP and NDP, and
+              # MULTICAST sends IGMP and MLD.
               # No SYS_ADMIN: the agent enters no other namespace (the plugin does, as a host
               # process), and mounts nothing.
               # No BPF: old runtimes refuse to start a container that requests it. The plugin loads
@@ -328,7 +329,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            # Returns 200 once this node can start pods, and 503 otherwise.
+            # Returns 200 once this node can start pods and, after a change, works as it did before.
             httpGet:
               host: 127.0.0.1
               path: /status

@@ -21,6 +21,7 @@ mod listeners;
 mod protected;
 mod readiness;
 mod restart;
+mod rollout;
 mod standby;
 mod start;
 mod starting_backend;

@@ -41,6 +41,7 @@ use weft_proto::wire::v1::Failure;
 
 use crate::features::Features;
 use crate::readiness::ReadinessSources;
+use crate::rollout::RolloutGate;
 use crate::table_repairs;
 
 /// Assembles this node's status from the reports of all components.
@@ -64,6 +65,7 @@ pub(crate) struct StatusReporter {
     pub(crate) policy: Arc<NetworkPolicy>,
     pub(crate) features: Features,
     pub(crate) readiness: ReadinessSources,
+    pub(crate) rollout: RolloutGate,
     /// When consensus stopped committing entries, if it is stalled.
     pub(crate) stalled_since: Mutex<Option<Instant>>,
 }
@@ -120,7 +122,7 @@ impl StatusReporter {
             encryption,
             policy: self.policy.policy_status(),
             canary: None,
-            awaited_checks: Vec::new(),
+            awaited_checks: self.rollout.awaited(),
             services: None,
             load_balancer: None,
             multicast: None,
@@ -157,6 +159,7 @@ impl StatusReporter {
         all.extend(self.policy.feed_conditions());
         all.extend(self.kubernetes.iter().flat_map(|context| context.kube.watch_conditions()));
         all.extend(self.features.iter().flat_map(|feature| feature.conditions()));
+        all.extend(self.rollout.condition());
         let ledger = self.consensus.ledger();
         all.extend(self.monitor.unknown_address_condition(&ledger, self.kubernetes.is_some()));
         all.extend(weft_health::settings::unknown_variables(&self.config));

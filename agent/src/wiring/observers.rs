@@ -15,6 +15,7 @@ use crate::components::serve_peer_queries;
 use crate::condition_log;
 use crate::features::Features;
 use crate::readiness::ReadinessSources;
+use crate::rollout::RolloutGate;
 use crate::status::StatusReporter;
 
 impl Wiring {
@@ -54,6 +55,7 @@ impl Wiring {
             policy: pods.policy.clone(),
             features,
             readiness,
+            rollout: RolloutGate::open(&self.config, self.kube(), self.consensus.clone()),
             stalled_since: Mutex::default(),
         });
         serve_peer_queries(&self.mesh, Arc::downgrade(&reporter) as Weak<dyn MeshAgent>);

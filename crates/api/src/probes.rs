@@ -41,12 +41,12 @@ pub(crate) async fn readyz(State(api): State<Arc<Api>>) -> Response {
 }
 
 /// Weave API `GET /status`. Returns the same text as Weave Net, but with status 503 while no pod
-/// can be served, because readiness probes use this route.
+/// can be served or a rollout must wait, because readiness probes use this route.
 pub(crate) async fn status(State(api): State<Arc<Api>>) -> Response {
     let status = api.backends.status.status();
     let text = weave::overview(&status);
     let blocked = status.conditions.iter().any(blocks_new_pods);
-    if !blocked && api.backends.status.readiness().ready {
+    if !blocked && status.awaited_checks.is_empty() && api.backends.status.readiness().ready {
         ok(text)
     } else {
         unavailable(text.trim_end())

@@ -78,6 +78,7 @@ mod reference;
 mod rejections;
 mod repair;
 mod restart;
+mod rollout;
 mod scale_down;
 mod scripts;
 mod service_proxy;
