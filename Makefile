@@ -307,7 +307,7 @@ soak:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
 	SOAK_SEED="$(SEED)" SOAK_SECONDS="$(SECONDS)" $(CARGO_TEST) --test system -- \
-	    --ignored --exact --nocapture soak::a_long_run_finds_no_false_all_clear
+	    --ignored --nocapture soak::a_long_run
 
 sim-mutants:
 	@bash tests/setup.sh build

@@ -6,6 +6,7 @@
 //! with the packets.
 
 mod check;
+mod host_changes;
 mod model;
 mod objects;
 mod step;
@@ -62,8 +63,23 @@ fn a_short_run_finds_no_false_all_clear() -> Result {
 }
 
 #[test]
+fn a_short_run_of_host_changes_agrees_with_the_pods() -> Result {
+    host_changes::run(1, 6, false)
+}
+
+#[test]
 #[ignore = "takes as long as it is asked to: make soak"]
 fn a_long_run_finds_no_false_all_clear() -> Result {
+    run_seeds(run)
+}
+
+#[test]
+#[ignore = "takes as long as it is asked to: make soak"]
+fn a_long_run_of_host_changes_agrees_with_the_pods() -> Result {
+    run_seeds(|seed, steps| host_changes::run(seed, steps, true))
+}
+
+fn run_seeds(run: fn(u64, usize) -> Result) -> Result {
     if let Some(seed) = env::number("SOAK_SEED") {
         return run(seed, STEPS_PER_SEED);
     }
