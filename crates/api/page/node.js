@@ -1,4 +1,4 @@
-// The node view: one node's conditions, pods with their policies, flows and paths.
+// The node view: one node's conditions, pods with their policies, flows, paths and canary.
 
 /** @import { FetchResult, Flows, NetworkNode, NodeReport, PolicyDirection } from "./types.d.ts" */
 import { findingCard } from "./conditions.js";
@@ -42,6 +42,20 @@ function podTable({ pods: all, error }, search) {
   ];
 }
 
+/** @param {NonNullable<NodeReport["canary"]>} canary */
+function canaryTable({ idle_reason, results }) {
+  if (idle_reason) return mutedText(`Not measuring: ${idle_reason}.`);
+  const rows = results.map(({ path, peer, family, protocol, state, location }) => [
+    peer ? `${path} ${peer}` : path,
+    `${protocol.toUpperCase()} over IP${family}`,
+    [
+      mark(state === "verified" ? "ok" : state === "failing" ? "failing" : "unknown", state),
+      location && h("small", {}, location.message),
+    ],
+  ]);
+  return table("Canary", ["Path", "Protocol", "New connections"], rows);
+}
+
 /**
  * @param {NetworkNode} node
  * @param {FetchResult<NodeReport>} report
@@ -49,7 +63,7 @@ function podTable({ pods: all, error }, search) {
  * @param {string} search
  */
 export function nodeView(node, report, flows, search) {
-  const { summary, underlay = [], paths = node.paths ?? [] } = report.value ?? {};
+  const { summary, canary, underlay = [], paths = node.paths ?? [] } = report.value ?? {};
   const facts = [
     ...underlay,
     summary ? `weft ${summary.version}, up for ${formatDuration(summary.uptime_s)}` : "",
@@ -73,5 +87,6 @@ export function nodeView(node, report, flows, search) {
     h("section", {}, h("h2", {}, "Flows"), renderResult(flows, flowTable)),
     h("h2", {}, "Paths"),
     paths.length ? pathTable(paths.map((path) => [node.name, path])) : mutedText("No known paths."),
+    canary && h("section", {}, h("h2", {}, "Canary"), canaryTable(canary)),
   ];
 }

@@ -94,6 +94,17 @@ export interface NodeReport {
   summary?: { version: string; uptime_s: number; conditions: Condition[] };
   underlay: string[];
   paths?: Path[];
+  canary?: {
+    idle_reason?: string;
+    results: {
+      path: string;
+      peer?: string;
+      family: string;
+      protocol: string;
+      state: "verified" | "untested" | "retrying" | "failing";
+      location?: { message: string };
+    }[];
+  };
   pods: {
     name: string;
     addresses: string[];

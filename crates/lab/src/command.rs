@@ -46,6 +46,8 @@ pub(crate) enum Action {
         /// The server, as [NAMESPACE/]SERVICE.
         to: String,
     },
+    /// Add a firewall rule that cuts off a node's pods, show how status names it, and remove it.
+    BreakFirewall,
     /// Cut off the node that owns the LoadBalancer IP, and count the connections that survive.
     PowerOff,
     /// Bring that node back.
@@ -70,6 +72,7 @@ impl Action {
             Self::Apply(files) => Request::Apply(read_manifests(&files.filename)?),
             Self::Delete(files) => Request::Delete(read_manifests(&files.filename)?),
             Self::Dial { from, to } => Request::Dial { from, to },
+            Self::BreakFirewall => Request::BreakFirewall,
             Self::PowerOff => Request::PowerOff,
             Self::PowerOn => Request::PowerOn,
             Self::Node(words) => match node_command::exec(name, &words)? {},

@@ -22,6 +22,7 @@ pub(crate) enum Request {
     Apply(Vec<Value>),
     Delete(Vec<Value>),
     Dial { from: String, to: String },
+    BreakFirewall,
     PowerOff,
     PowerOn,
 }

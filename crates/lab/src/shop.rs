@@ -238,6 +238,7 @@ pub(crate) fn instructions(launcher: &Launcher, url: &str) -> String {
             "Cut the power of the node that owns the LoadBalancer IP, and restore it",
             vec![lab("power-off"), lab("power-on")],
         ),
+        ("Break a node's firewall, and see status name the rule", vec![lab("break-firewall")]),
     ];
     let mut text = format!(
         "Open the shop's map in a browser:\n\n     {url}\n\n\

@@ -2,6 +2,7 @@
 
 mod demo;
 mod failover;
+mod firewall;
 mod policies;
 mod takeover;
 

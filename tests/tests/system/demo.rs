@@ -185,7 +185,8 @@ fn the_printed_url_and_commands_work() -> Result {
     for name in ["frontend", "catalog", "cart", "checkout", "postgres", "redis", "reports"] {
         page.wait_text(".card", &[name])?;
     }
-    let [flows, suggest, apply, dial, denials, power_off, power_on] = demo.printed_commands()[..]
+    let [flows, suggest, apply, dial, denials, power_off, power_on, break_firewall] =
+        demo.printed_commands()[..]
     else {
         anyhow::bail!("unexpected commands: {:?}", demo.printed_commands());
     };
@@ -204,6 +205,7 @@ fn the_printed_url_and_commands_work() -> Result {
     wait_until("all nodes to answer", WAIT_TIMEOUT, || {
         Ok(!page.texts("#summary")?.concat().contains("silent"))
     })?;
+    demo.expect(break_firewall, 0, &["rule 2 of chain inet hardening forward", "has cleared"])?;
     drop(page);
     demo.interrupt()
 }

@@ -183,6 +183,7 @@ impl Lab {
             Request::Apply(objects) => self.apply_policies(objects),
             Request::Delete(objects) => self.delete_policies(objects),
             Request::Dial { from, to } => self.dial(Workload::find(&from)?, Workload::find(&to)?),
+            Request::BreakFirewall => self.break_firewall(),
             Request::PowerOff => self.cut_power(),
             Request::PowerOn => self.restore_power(),
         }

@@ -154,7 +154,8 @@ fn shows_a_full_range_on_a_phone_screen_with_keyboard_navigation() -> Result {
         Ok(page.eval("document.activeElement.id")? == json!("canvas"))
     })?;
     ["ArrowRight", "ArrowRight", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
-    page.wait_text("h2", &["Node n2"]).map(drop)
+    page.wait_text("h2", &["Node n2"])?;
+    page.wait_text("[aria-label=Canary] tr", &["local", "TCP over IPv4", "verified"]).map(drop)
 }
 
 /// Like an agent of the previous version, such a node does not support the web UI's requests.
