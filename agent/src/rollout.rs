@@ -22,6 +22,9 @@ use weft_proto::names::fnv64;
 const RECORD_FILE: &str = "rollout.json";
 /// How long a check must fail or be absent before that counts. This agent or a peer may just have started.
 const SETTLING_PERIOD: Duration = Duration::from_secs(15);
+/// Reduces the cluster key's hash to 16 bits, which reveal a change but not the key. It is a prime, so
+/// that the result depends on all bits of the hash.
+const KEY_HASH_MODULUS: u64 = 65_521;
 
 /// Whether each check that applies to this node passes, by name.
 type Checks = BTreeMap<String, bool>;
@@ -29,7 +32,7 @@ type Checks = BTreeMap<String, bool>;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     /// A hash of each setting that is not a default, and of the binary.
-    settings: BTreeMap<String, u16>,
+    settings: BTreeMap<String, u64>,
     passing: BTreeSet<String>,
 }
 
@@ -48,7 +51,7 @@ struct Gate {
 }
 
 impl Gate {
-    fn new(previous: Record, settings: BTreeMap<String, u16>) -> Self {
+    fn new(previous: Record, settings: BTreeMap<String, u64>) -> Self {
         let names = settings.keys().chain(previous.settings.keys());
         let differs = |name: &&String| settings.get(*name) != previous.settings.get(*name);
         let changed = BTreeSet::from_iter(names.filter(differs).cloned());
@@ -104,14 +107,15 @@ fn list_checks(status: &Status, has_reached_api_server: bool, has_peers: bool) -
     checks
 }
 
-/// Hashes the settings. 16 bits reveal a change, but not the cluster key.
-fn hash_settings(config: &Config) -> BTreeMap<String, u16> {
-    let hash = |value: &str| (fnv64(&[value.as_bytes()]) >> 32) as u16;
+/// Hashes each setting that is not a default, and the binary.
+fn hash_settings(config: &Config) -> BTreeMap<String, u64> {
+    let hash = |value: &str| fnv64(&[value.as_bytes()]);
     let given =
         config.values.iter().filter(|it| matches!(it.source, Source::Env(_) | Source::Flag(_)));
     let mut hashes = BTreeMap::from_iter(given.map(|it| (it.name.to_owned(), hash(&it.value))));
     // `config.values` redacts the cluster key, so hash the real value.
-    hashes.entry("PASSWORD".to_owned()).and_modify(|it| *it = hash(&config.password.join("\n")));
+    let key_hash = hash(&config.password.join("\n")) % KEY_HASH_MODULUS;
+    hashes.entry("PASSWORD".to_owned()).and_modify(|it| *it = key_hash);
     // Builds from source share a version number, but rarely have the same file size.
     let size = std::fs::metadata("/proc/self/exe").map_or(0, |binary| binary.len());
     hashes.insert("the version".to_owned(), hash(&format!("{} {size}", env!("CARGO_PKG_VERSION"))));
@@ -189,9 +193,11 @@ impl RolloutGate {
 
 #[cfg(test)]
 mod tests {
+    use weft_config::{Flags, MapEnv};
+
     use super::*;
 
-    fn start(previous: &Record, mtu: u16) -> Gate {
+    fn start(previous: &Record, mtu: u64) -> Gate {
         Gate::new(previous.clone(), [("MTU".to_owned(), mtu)].into())
     }
 
@@ -202,6 +208,22 @@ mod tests {
 
     fn healthy_record() -> Record {
         update(&mut start(&Record::default(), 1), 60, &[("mesh", true), ("tunnel", true)]).unwrap()
+    }
+
+    #[test]
+    fn a_typo_in_the_last_character_is_a_change() {
+        for (name, prefix) in [
+            ("KUBE_APISERVER", "http://172.30.9.1:800"),
+            ("MTU", "140"),
+            ("PASSWORD", "the-key-of-this-cluster-"),
+        ] {
+            let hashes = BTreeSet::from_iter((0..10).map(|digit| {
+                let value = format!("{prefix}{digit}");
+                let env = MapEnv::new([("NODE_NAME", "n1"), (name, value.as_str())]);
+                hash_settings(&Config::parse(&env, &Flags::new()).unwrap())
+            }));
+            assert_eq!(hashes.len(), 10, "{name}");
+        }
     }
 
     #[test]
