@@ -13,10 +13,11 @@ pub const VXLAN_PORT: u16 = 6784;
 /// UDP port that echoes overlay probes. It is bound only to the node's own overlay address. The canary
 /// answers TCP and UDP on the same port of its address.
 pub const PROBE_PORT: u16 = 6785;
-/// Source ports of the canary's first attempts. They are above Linux's default ephemeral ports.
-pub const CANARY_PORTS: RangeInclusive<u16> = 61_000..=62_999;
+/// Source ports of the canary's first attempts. Their leading bits differ from those of Linux's default
+/// ephemeral ports, which makes them cheap to match.
+pub const CANARY_PORTS: RangeInclusive<u16> = 62_000..=63_499;
 /// Source ports of the canary's retries.
-pub const CANARY_RETRY_PORTS: RangeInclusive<u16> = 63_000..=64_999;
+pub const CANARY_RETRY_PORTS: RangeInclusive<u16> = 63_500..=64_999;
 /// The TCP discard port. Nodes and pods rarely listen on it, so their kernel replies with a reset.
 pub const CLOSED_PORT: u16 = 9;
 /// UDP port of WireGuard between the nodes.

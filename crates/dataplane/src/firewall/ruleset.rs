@@ -11,7 +11,9 @@ use weft_nftables::layout::signals::{KUBE_MARK_MASQ, PROBE_PRIORITY, RELAY_MARK}
 use weft_proto::Family;
 use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names::{BRIDGE, CANARY_PORTS, CANARY_VETH, POD_GROUP, VXLAN, WIREGUARD};
+use weft_proto::names::{
+    BRIDGE, CANARY_PORTS, CANARY_RETRY_PORTS, CANARY_VETH, POD_GROUP, PROBE_PORT, VXLAN, WIREGUARD,
+};
 
 use super::egress_guard::GuardRules;
 use super::spec::{AddRule, ElementKey, Elements, Ruleset, SETS, net};
@@ -146,7 +148,11 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
 /// Lets the canary reach the mesh port of other nodes, which pods must not. Its first attempts and its
 /// replies do not count as traffic on a tunnel. Its retries do, so that they start the search for a detour.
 fn accept_canary(add: &mut AddRule<'_>) {
-    add("forward", Rule::default().iif_prefix(CANARY_VETH).goto("canary"));
+    let request = Rule::default().sport_prefilter(*CANARY_PORTS.start(), *CANARY_RETRY_PORTS.end());
+    let reply = Rule::default().sport(PROBE_PORT);
+    for rule in [request, reply] {
+        add("forward", rule.iif_prefix(CANARY_VETH).goto("canary"));
+    }
     add("canary", Rule::default().max_sport(*CANARY_PORTS.end()).set_priority(PROBE_PRIORITY));
 }
 

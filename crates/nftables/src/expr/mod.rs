@@ -277,9 +277,18 @@ impl Rule {
     /// Matches a destination port that has the leading bits common to all of `first..=last`. As a
     /// prefilter, this rules out most packets more cheaply than [`Self::dport`].
     pub fn dport_prefilter(self, first: u16, last: u16) -> Self {
+        self.port_prefilter(first, last, 0)
+    }
+
+    /// Like [`Self::dport_prefilter`], for the source port.
+    pub fn sport_prefilter(self, first: u16, last: u16) -> Self {
+        self.port_prefilter(first, last, u16::BITS)
+    }
+
+    fn port_prefilter(self, first: u16, last: u16, shift: u32) -> Self {
         let shared = !u16::MAX.checked_shr((first ^ last).leading_zeros()).unwrap_or(0);
         // The four loaded bytes are the source port and the destination port.
-        let ports = |port: u16| u32::from(port).to_be_bytes();
+        let ports = |port: u16| (u32::from(port) << shift).to_be_bytes();
         self.load_transport(0, 4).mask(REG, &ports(shared)).equals(REG, &ports(first & shared))
     }
 
