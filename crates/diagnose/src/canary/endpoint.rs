@@ -27,21 +27,23 @@ pub(super) struct Wiring {
     pub addresses: Vec<IpAddr>,
 }
 
-/// The addresses that the canary has used most recently.
+/// The addresses that the canary has used most recently. Clones share them, because the canary may move
+/// during a conntrack dump.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RecentAddresses(VecDeque<IpAddr>);
+pub(crate) struct RecentAddresses(Arc<Mutex<VecDeque<IpAddr>>>);
 
 impl RecentAddresses {
     /// Returns true if a connection with this original tuple is from or to the canary.
     pub(crate) fn is_probe(&self, Tuple { source, destination, .. }: &Tuple) -> bool {
         [CANARY_PORTS, CANARY_RETRY_PORTS].iter().any(|ports| ports.contains(&source.port()))
-            && (self.0.contains(&source.ip()) || self.0.contains(&destination.ip()))
+            && lock(&self.0).iter().any(|it| [source.ip(), destination.ip()].contains(it))
     }
 
-    fn add(&mut self, addresses: &[IpAddr]) {
-        self.0.retain(|known| !addresses.contains(known));
-        addresses.iter().for_each(|address| self.0.push_front(*address));
-        self.0.truncate(MAX_RECENT_ADDRESSES);
+    fn add(&self, addresses: &[IpAddr]) {
+        let mut recent = lock(&self.0);
+        recent.retain(|known| !addresses.contains(known));
+        addresses.iter().for_each(|address| recent.push_front(*address));
+        recent.truncate(MAX_RECENT_ADDRESSES);
     }
 }
 
@@ -50,7 +52,7 @@ pub(super) struct Endpoint {
     consensus: ConsensusHandle,
     wiring: watch::Sender<Option<Wiring>>,
     kernel_lock: Mutex<()>,
-    recent: Mutex<RecentAddresses>,
+    recent: RecentAddresses,
 }
 
 impl Endpoint {
@@ -65,7 +67,7 @@ impl Endpoint {
     }
 
     pub(super) fn recent_addresses(&self) -> RecentAddresses {
-        lock(&self.recent).clone()
+        self.recent.clone()
     }
 
     /// Returns the wiring, after moving it if an address is no longer free. The error says why the canary
@@ -105,7 +107,7 @@ impl Endpoint {
             Some(socket) => socket,
             None => Arc::new(CanarySocket::open(link).map_err(no_socket)?),
         };
-        lock(&self.recent).add(&addresses);
+        self.recent.add(&addresses);
         let wiring = Wiring { socket, addresses };
         self.wiring.send_replace(Some(wiring.clone()));
         Ok(wiring)

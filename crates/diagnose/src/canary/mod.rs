@@ -53,7 +53,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const INITIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause between rounds while a check fails.
 const FAILING_INTERVAL: Duration = Duration::from_secs(2);
-/// The minimum pause between rounds. It lets a batch of changes to the host end.
+/// The minimum pause between rounds. It gives a batch of host changes time to finish.
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 /// Changes to the host or the peers start at most one round in this time.
 const MIN_TRIGGER_INTERVAL: Duration = Duration::from_secs(2);
