@@ -11,7 +11,7 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 use jiff::{Span, SpanRelativeTo};
 
-use super::words::{list_items, split_list};
+use super::words::{list_items, list_keyword, split_list};
 use weft_proto::settings::EncryptionMode;
 
 /// A parse result. The error is the reason, and is empty if the expected format is explanation
@@ -102,7 +102,8 @@ pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
 /// Parses a list of Calico's policies, named as in the obstacles to a migration.
 pub(super) fn calico_policies(text: &str) -> Parsed<Vec<String>> {
     let parse = |name: &str| {
-        if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c)) {
+        let is_keyword = list_keyword(name, true).is_some();
+        if !is_keyword && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c)) {
             Ok(name.to_owned())
         } else {
             Err(format!("`{}` is not a policy name", escape_excerpt(name)))
