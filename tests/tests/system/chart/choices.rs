@@ -28,7 +28,8 @@ fn is_accepted(name: &str, value: &str) -> bool {
 /// Returns the names and aliases of the variables that take nothing but keywords.
 fn choice_variables() -> Vec<&'static str> {
     let is_choice = |var: &&Var| {
-        let takes_items = ["shop", "192.0.2.0/24"].iter().any(|item| is_accepted(var.name, item));
+        let takes_items =
+            ["shop", "192.0.2.0/24", "egress"].iter().any(|item| is_accepted(var.name, item));
         var.name == "LOG_LEVEL" || var.words.len() > 1 && !takes_items
     };
     let names = VARS.iter().filter(is_choice).flat_map(|var| var.aliases.iter().chain([&var.name]));

@@ -155,6 +155,15 @@ fn shows_a_full_range_on_a_phone_screen_with_keyboard_navigation() -> Result {
     })?;
     ["ArrowRight", "ArrowRight", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
     page.wait_text("h2", &["Node n2"])?;
+    page.wait_text("main", &["Not measuring: this node has no free pod address"]).map(drop)
+}
+
+#[test]
+fn a_node_shows_the_results_of_its_canary() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let ui = UiProcess::start(cluster.node(1))?;
+    let mut page = ui.browser()?;
+    page.open(&format!("{}#node/n1", ui.url))?;
     page.wait_text("[aria-label=Canary] tr", &["local", "TCP over IPv4", "verified"]).map(drop)
 }
 
