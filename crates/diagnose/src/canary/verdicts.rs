@@ -30,7 +30,8 @@ pub(super) enum Outcome {
     /// No flow was answered, although the target was able to answer.
     Lost,
     /// The host's own packets to the target are lost too: a firewall between the nodes closes the port,
-    /// or `DataPath` reports the tunnel. This is a failure only if a trace finds a rule.
+    /// or `DataPath` reports the tunnel. This is a failure only if a trace finds a rule, or if egress stops
+    /// together with the Service.
     HostAlsoFails,
     /// The target may have been unable to answer.
     Inconclusive,
@@ -56,6 +57,8 @@ struct Trace {
 struct History {
     session: u64,
     has_passed: bool,
+    /// Whether the replies stopped in the same round as the Service's, and neither has recovered.
+    stopped_with_service: bool,
     outcome: Outcome,
     /// When the current series of lost rounds began, and its length.
     losses: Option<(Instant, u32)>,
@@ -68,6 +71,7 @@ impl History {
         Self {
             session: *session,
             has_passed: false,
+            stopped_with_service: false,
             outcome: *outcome,
             losses: None,
             inconclusive_rounds: 0,
@@ -124,10 +128,25 @@ impl Verdicts {
     /// Records a round, and forgets the checks that were not part of it, unless they are failing.
     pub(super) fn record(&mut self, samples: impl IntoIterator<Item = Sample>, now: Instant) {
         let mut previous = std::mem::take(&mut self.checks);
+        let samples = Vec::from_iter(samples);
+        let silent_service = samples
+            .iter()
+            .find(|it| it.check.path == PodPath::Service && it.outcome != Outcome::Answered);
+        let is_service_silent = silent_service.is_some();
+        let has_service_just_stopped = silent_service
+            .and_then(|it| previous.get(&it.check))
+            .is_some_and(|it| it.outcome == Outcome::Answered);
         for sample in samples {
             let history = previous.remove(&sample.check).filter(|it| it.session == sample.session);
             let mut history = history.unwrap_or_else(|| History::new(&sample));
-            history.record(sample.outcome, now);
+            // A closed port on one peer does not explain why two unrelated targets stop answering at once.
+            let have_both_stopped =
+                has_service_just_stopped && history.outcome == Outcome::Answered;
+            history.stopped_with_service = (sample.check.path, sample.outcome)
+                == (PodPath::Egress, Outcome::HostAlsoFails)
+                && (have_both_stopped || is_service_silent && history.stopped_with_service);
+            let outcome = if history.stopped_with_service { Outcome::Lost } else { sample.outcome };
+            history.record(outcome, now);
             self.checks.insert(sample.check, history);
         }
         previous.values_mut().for_each(|history| history.record(Outcome::Inconclusive, now));
@@ -306,5 +325,33 @@ mod tests {
         assert_eq!(rounds.trace_count, 2);
         assert_eq!(rounds.run(1, [Answered, Lost]), [Verified, Failing]);
         assert!(rounds.verdicts.results()[1].location.is_some());
+    }
+
+    #[test]
+    fn egress_that_the_host_loses_too_counts_only_if_it_stops_with_the_service() {
+        let egress_state = |rounds: &[[Outcome; 2]]| {
+            let mut verdicts = Verdicts::default();
+            for outcomes in [[Answered; 2]].iter().chain(rounds) {
+                let paths = [PodPath::Service, PodPath::Egress].into_iter().zip(*outcomes);
+                let samples = paths.map(|(path, outcome)| {
+                    let check = CanaryCheck {
+                        path,
+                        peer: None,
+                        family: Family::V4,
+                        protocol: Transport::Tcp,
+                    };
+                    Sample { check, session: 0, outcome }
+                });
+                verdicts.record(samples, Instant::now());
+            }
+            verdicts.results()[1].state
+        };
+        let both = [Inconclusive, HostAlsoFails];
+        let closed_port = [Answered, HostAlsoFails];
+        let api_outage = [Inconclusive, Answered];
+        assert_eq!(egress_state(&[both, both, both]), Retrying);
+        for rounds in [[closed_port, both], [api_outage, both], [both, closed_port]] {
+            assert_eq!(egress_state(&rounds), Untested, "{rounds:?}");
+        }
     }
 }
