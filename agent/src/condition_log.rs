@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_api::backend::StatusBackend;
-use weft_host::aligned_timer;
 use weft_host::rate_limit::LogDedup;
 use weft_mesh::net::PeerNet;
 use weft_proto::api::reason::Property;
@@ -19,26 +18,16 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time per cluster member between two checks for changed conditions. The interval grows with the
 /// cluster, because each check iterates over all members.
 const CHECK_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
-/// How much more often the rollout gate gets a status while it waits for checks to pass.
-const ROLLOUT_UPDATES_PER_CHECK: u32 = 20;
 
 /// Periodically logs condition changes and persists the conditions' start times for the next agent
 /// run. Skips the conditions that tasks raise, which [`weft_health::Conditions::set`] has already
-/// logged. Passes each status to the rollout gate. Never returns.
+/// logged. Never returns.
 pub(crate) async fn run(reporter: Arc<StatusReporter>) {
     let mut log = ConditionLog::default();
     loop {
         let members = u32::try_from(reporter.mesh.view().members.len()).unwrap_or(u32::MAX);
         let interval = MIN_CHECK_INTERVAL.max(CHECK_INTERVAL_PER_MEMBER.saturating_mul(members));
-        let due = aligned_timer::next(interval);
-        while reporter.rollout.is_settling() && Instant::now() < due {
-            tokio::time::sleep(interval / ROLLOUT_UPDATES_PER_CHECK).await;
-            reporter.rollout.update(&reporter.status()).await;
-        }
-        tokio::time::sleep_until(due.into()).await;
-        let status = reporter.status();
-        reporter.rollout.update(&status).await;
-        let mut found = status.conditions;
+        let mut found = reporter.rollout.follow(interval, || reporter.status()).await.conditions;
         reporter.tracker.persist();
         {
             let own = reporter.conditions.all();

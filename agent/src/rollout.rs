@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_config::{Config, Source};
-use weft_host::{files, lock, machine};
+use weft_host::{aligned_timer, files, lock, machine};
 use weft_kube::Kube;
 use weft_proto::api::canary::CheckState;
 use weft_proto::api::{Condition, Health, MemberStatus, Reason, Status};
@@ -22,6 +22,8 @@ use weft_proto::names::fnv64;
 const RECORD_FILE: &str = "rollout.json";
 /// How long a check must fail or be absent before that counts. This agent or a peer may just have started.
 const SETTLING_PERIOD: Duration = Duration::from_secs(15);
+/// How many times per interval the gate is updated while it waits for checks to pass.
+const UPDATES_WHILE_SETTLING: u32 = 20;
 /// Reduces the cluster key's hash to 16 bits, which reveal a change but not the key. It is a prime, so
 /// that the result depends on all bits of the hash.
 const KEY_HASH_MODULUS: u64 = 65_521;
@@ -89,9 +91,11 @@ impl Gate {
 fn list_checks(status: &Status, has_reached_api_server: bool, has_peers: bool) -> Checks {
     let mut checks = Checks::new();
     let mut add = |name: &str, passes: bool| *checks.entry(name.to_owned()).or_default() |= passes;
-    if let Some(api) = &status.kubernetes {
-        add("api-server", api.reachable && has_reached_api_server);
-    }
+    // The check fails without Kubernetes, so that turning Kubernetes off does not waive it.
+    add(
+        "api-server",
+        status.kubernetes.as_ref().is_some_and(|api| api.reachable) && has_reached_api_server,
+    );
     if has_peers {
         let members = &status.mesh.members;
         add("mesh", members.iter().any(MemberStatus::is_alive));
@@ -148,8 +152,21 @@ impl RolloutGate {
         lock(&self.gate).awaited.iter().cloned().collect()
     }
 
-    /// Returns true while the gate needs frequent updates.
-    pub(crate) fn is_settling(&self) -> bool {
+    /// Keeps the gate up to date until the next tick of `interval`. Returns the status at that tick, so
+    /// that an idle agent builds only one.
+    pub(crate) async fn follow(&self, interval: Duration, status: impl Fn() -> Status) -> Status {
+        let due = aligned_timer::next(interval);
+        while self.is_settling() && Instant::now() < due {
+            tokio::time::sleep(interval / UPDATES_WHILE_SETTLING).await;
+            self.update(&status()).await;
+        }
+        tokio::time::sleep_until(due.into()).await;
+        let last = status();
+        self.update(&last).await;
+        last
+    }
+
+    fn is_settling(&self) -> bool {
         self.started.elapsed() < SETTLING_PERIOD || !lock(&self.gate).awaited.is_empty()
     }
 
@@ -174,7 +191,7 @@ impl RolloutGate {
     }
 
     /// Updates the gate from a status, and stores the record if it has changed.
-    pub(crate) async fn update(&self, status: &Status) {
+    async fn update(&self, status: &Status) {
         let has_reached_api_server =
             self.kube.as_ref().is_some_and(Kube::has_reached_configured_server);
         // The status does not list members that have refused this agent since it started.

@@ -75,6 +75,12 @@ fn a_wrong_api_server_stops_the_rollout() -> Result {
 }
 
 #[test]
+fn turning_kubernetes_off_stops_the_rollout() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).kubernetes().start()?;
+    check_wrong_setting(&mut cluster, ("KUBERNETES", "off"), "api-server")
+}
+
+#[test]
 fn a_setting_that_cuts_off_pods_stops_the_rollout() -> Result {
     let mut cluster = Cluster::builder().nodes(1).start()?;
     cluster.node(1).exec(&["iptables-nft", "-P", "FORWARD", "DROP"])?;
