@@ -55,12 +55,18 @@ pub(super) fn default_filter(level: &str) -> String {
     std::iter::once(level.to_owned()).chain(libraries).collect()
 }
 
-/// Returns `None` for a word such as `true`. As the name of a target, it would silence the log.
+/// Returns `None` for a word such as `true` or `verbose`. As the name of a target that nothing logs
+/// under, it would silence the log.
 pub(super) fn validate_filter(text: &str) -> Parsed<Option<String>> {
     if text.parse::<LevelFilter>().is_err() && list_keyword(text, true).is_some() {
         return Ok(None);
     }
-    parse_targets(text).map(|_| Some(text.to_owned()))
+    let targets = parse_targets(text)?;
+    let is_known = |(target, _): (&str, LevelFilter)| {
+        target.starts_with("weft") || NOISY_LIBRARIES.iter().any(|it| target.starts_with(it))
+    };
+    let has_level = text.contains('=') || targets.default_level().is_some();
+    Ok((has_level || targets.iter().any(is_known)).then(|| text.to_owned()))
 }
 
 /// Parses comma-separated filter directives: `LEVEL`, `TARGET` or `TARGET=LEVEL`.

@@ -369,9 +369,13 @@ fn no_list_silently_reads_a_keyword_as_a_name() {
             assert!(!balancer.is_enabled && !balancer.serves_class(Some(word)), "{name}={word}");
         }
     }
-    let config = parse([("RUST_LOG", "true")]).unwrap();
-    assert!(config.log_filter.starts_with("info,") && config.warnings.len() == 1, "{config:?}");
-    assert_eq!(parse([("RUST_LOG", "off")]).unwrap().log_filter, "off");
+    for word in ["true", "verbose", "warning"] {
+        let config = parse([("RUST_LOG", word)]).unwrap();
+        assert!(config.log_filter.starts_with("info,") && config.warnings.len() == 1, "{config:?}");
+    }
+    for filter in ["off", "weft_mesh", "quinn", "tokio=debug"] {
+        assert_eq!(parse([("RUST_LOG", filter)]).unwrap().log_filter, filter);
+    }
 }
 
 #[test]
