@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use weft_balancer::Balancer;
 use weft_config::Config;
-use weft_diagnose::canary::{self, Canary};
+use weft_diagnose::canary::Canary;
 use weft_diagnose::ui::WebUi;
 use weft_multicast::Multicast;
 use weft_names::Names;
@@ -101,7 +101,7 @@ impl Feature for Canary {
     }
 
     fn conditions(&self) -> Vec<Condition> {
-        canary::condition(&self.status()).into_iter().collect()
+        self.condition().into_iter().collect()
     }
 }
 

@@ -19,6 +19,8 @@ const ENTRY_STAGES: [Stage; 2] = [Stage::TapArriving, Stage::TapMade];
 /// How long to collect a packet's nftables trace events after its latest one. A packet traverses all
 /// hooks without delay, so no events follow after this time.
 const EVENT_WINDOW: Duration = Duration::from_millis(100);
+/// How long after the timeout the queued events are still read.
+const MAX_DRAIN_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of nftables trace events that are collected for one packet.
 const MAX_EVENTS: usize = 256;
 
@@ -133,12 +135,17 @@ pub(crate) fn collect(
     };
     let (mut packets, mut own) = (Vec::<Vec<Event>>::new(), String::new());
     let (mut index_by_id, mut window_end) = (BTreeMap::new(), Instant::now());
+    let mut was_idle = false;
     tap::listen(
         tap::open_netfilter()?,
         Some(NFNLGRP_NFTRACE),
         start,
         |(table, deadline), message| {
             let accepts_more = packets.len() < limits.packets && Instant::now() < *deadline;
+            // Two calls without a message mean that the socket is empty. To stop earlier could cut a packet's
+            // events short, which would look like a loss.
+            let is_drained = std::mem::replace(&mut was_idle, message.is_none()) && was_idle
+                || Instant::now() > *deadline + MAX_DRAIN_TIME;
             let message = message
                 .filter(|(kind, _)| *kind == nfnl_msg_type(NFNL_SUBSYS_NFTABLES, NFT_MSG_TRACE));
             if let Some(event) =
@@ -161,7 +168,7 @@ pub(crate) fn collect(
                     window_end = Instant::now() + EVENT_WINDOW;
                 }
             }
-            (accepts_more || Instant::now() < window_end) && is_needed()
+            (accepts_more || !is_drained || Instant::now() < window_end) && is_needed()
         },
     )?;
     Ok((own, packets))

@@ -8,8 +8,10 @@ use crate::codec::{be16, ip, octets};
 use crate::route::Mac;
 use crate::uapi::{ETH_P_IP, ETH_P_IPV6, IPPROTO_TCP};
 
-pub(crate) const ETHERNET_HEADER_LEN: usize = 14;
-const HOP_LIMIT: u8 = 64;
+/// The length of an Ethernet header without a VLAN tag.
+pub const ETHERNET_HEADER_LEN: usize = 14;
+/// The TTL or hop limit with which Linux sends packets.
+pub const DEFAULT_HOP_LIMIT: u8 = 64;
 
 /// Returns the EtherType of an address's family.
 pub fn ethertype(address: SocketAddr) -> u16 {
@@ -33,6 +35,15 @@ impl<'a> IpPacket<'a> {
     /// Returns the frame for a [packet socket](crate::packet_socket). The transport header must be
     /// complete, with a checksum of zero.
     pub fn encode(&self, source: Mac, destination: Mac) -> Vec<u8> {
+        self.encode_with_hop_limit(source, destination, DEFAULT_HOP_LIMIT)
+    }
+
+    pub(crate) fn encode_with_hop_limit(
+        &self,
+        source: Mac,
+        destination: Mac,
+        hop_limit: u8,
+    ) -> Vec<u8> {
         let Self { from, to, protocol, after_ports } = *self;
         let mut transport =
             [&from.port().to_be_bytes()[..], &to.port().to_be_bytes(), after_ports].concat();
@@ -48,11 +59,11 @@ impl<'a> IpPacket<'a> {
         transport[offset..offset + 2].copy_from_slice(&sum.to_be_bytes());
         let header = if to.is_ipv4() {
             let [high, low] = (20 + len).to_be_bytes();
-            let fields = [0x45, 0, high, low, 0, 0, 0x40, 0, HOP_LIMIT, protocol];
+            let fields = [0x45, 0, high, low, 0, 0, 0x40, 0, hop_limit, protocol];
             [&fields[..], &checksum(&[&fields, &addresses]).to_be_bytes()].concat()
         } else {
             let [high, low] = len.to_be_bytes();
-            vec![0x60, 0, 0, 0, high, low, protocol, HOP_LIMIT]
+            vec![0x60, 0, 0, 0, high, low, protocol, hop_limit]
         };
         [&destination[..], &source, &ethertype(to).to_be_bytes(), &header, &addresses, &transport]
             .concat()

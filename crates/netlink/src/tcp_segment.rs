@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use crate::codec::{be32, octets};
 pub use crate::ip_frame::ethertype;
-use crate::ip_frame::{ETHERNET_HEADER_LEN, IpPacket};
+use crate::ip_frame::{DEFAULT_HOP_LIMIT, ETHERNET_HEADER_LEN, IpPacket};
 use crate::route::Mac;
 use crate::uapi::IPPROTO_TCP;
 
@@ -37,6 +37,11 @@ pub fn address_bytes(from: SocketAddr, to: SocketAddr) -> Vec<(u32, u8)> {
 impl Segment {
     /// Returns the frame for a [packet socket](crate::packet_socket).
     pub fn encode(&self, source: Mac, destination: Mac) -> Vec<u8> {
+        self.encode_with_hop_limit(source, destination, DEFAULT_HOP_LIMIT)
+    }
+
+    /// Like [`Self::encode`], with this TTL or hop limit.
+    pub fn encode_with_hop_limit(&self, source: Mac, destination: Mac, hop_limit: u8) -> Vec<u8> {
         let options = if self.flags == SYN { &MSS_OPTION[..] } else { &[] };
         let len = 20 + options.len() as u8;
         let after_ports = &[
@@ -47,7 +52,7 @@ impl Segment {
         ]
         .concat();
         IpPacket { from: self.from, to: self.to, protocol: IPPROTO_TCP, after_ports }
-            .encode(source, destination)
+            .encode_with_hop_limit(source, destination, hop_limit)
     }
 
     /// Returns `None` unless the frame has a TCP header.

@@ -34,12 +34,20 @@ pub enum PodPath {
     Service,
     /// Through SNAT, to the underlay address of another node.
     Egress,
+    /// Along the default route, as far as the postrouting hook.
+    DefaultRoute,
 }
 
 impl PodPath {
     /// All paths.
-    pub const ALL: [Self; 5] =
-        [Self::Local, Self::ToNode, Self::FromNode, Self::Service, Self::Egress];
+    pub const ALL: [Self; 6] = [
+        Self::Local,
+        Self::ToNode,
+        Self::FromNode,
+        Self::Service,
+        Self::Egress,
+        Self::DefaultRoute,
+    ];
 
     /// Returns the name in JSON, in metrics and in `CANARY_SKIP`.
     pub const fn as_str(self) -> &'static str {
@@ -49,6 +57,7 @@ impl PodPath {
             Self::FromNode => "from-node",
             Self::Service => "service",
             Self::Egress => "egress",
+            Self::DefaultRoute => "default-route",
         }
     }
 }
@@ -99,6 +108,7 @@ impl CanaryCheck {
             PodPath::FromNode => format!("from pods on {peer}"),
             PodPath::Service => "to the API server's Service".to_owned(),
             PodPath::Egress => "out through SNAT".to_owned(),
+            PodPath::DefaultRoute => "along the default route".to_owned(),
         }
     }
 }

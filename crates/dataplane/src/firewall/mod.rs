@@ -5,6 +5,7 @@
 //! changes a few elements in one transaction.
 
 mod anti_spoofing;
+pub(crate) mod canary;
 pub(crate) mod egress;
 pub(crate) mod egress_guard;
 pub(crate) mod fast_path;

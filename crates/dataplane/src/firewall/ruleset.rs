@@ -7,20 +7,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::layout::Stage;
-use weft_nftables::layout::signals::{KUBE_MARK_MASQ, PROBE_PRIORITY, RELAY_MARK};
+use weft_nftables::layout::signals::{KUBE_MARK_MASQ, RELAY_MARK};
 use weft_proto::Family;
 use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names::{
-    BRIDGE, CANARY_PORTS, CANARY_RETRY_PORTS, CANARY_VETH, POD_GROUP, PROBE_PORT, VXLAN, WIREGUARD,
-};
+use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 
 use super::egress_guard::GuardRules;
 use super::spec::{AddRule, ElementKey, Elements, Ruleset, SETS, net};
 use crate::DataplaneConfig;
 use crate::desired::condition;
 use crate::firewall::{
-    anti_spoofing, egress, fast_path, first_packet, isolation, port_reuse, relay, traffic,
+    anti_spoofing, canary, egress, fast_path, first_packet, isolation, port_reuse, relay, traffic,
 };
 use crate::intent::{Intent, IsolatedSubnet, PodIntent};
 use weft_netlink::codec::{ip, octets};
@@ -87,6 +85,9 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
     if params.config.fast_path_scope.first_packet {
         stages.push(Stage::FirstPackets);
     }
+    if params.config.canary {
+        stages.push(Stage::CanarySink);
+    }
     let mut chains = params.guard.chains();
     chains.extend(stages.into_iter().map(|stage| ChainSpec::at(stage, [])));
     chains.extend(REGULAR_CHAINS.map(|name| ChainSpec::new(name, [])));
@@ -96,8 +97,9 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
     let mut out = Ruleset::new(chains, |add| add_rules(params, add));
     let port_reuse =
         port_reuse::SETS.specs.iter().filter(|_| params.config.fast_path_scope.queue.is_some());
-    for spec in SETS.iter().chain(traffic::SETS.specs).chain(port_reuse).chain(params.guard.sets())
-    {
+    let canary = canary::SETS.specs.iter().filter(|_| params.config.canary);
+    let optional = port_reuse.chain(canary).chain(params.guard.sets());
+    for spec in SETS.iter().chain(traffic::SETS.specs).chain(optional) {
         let kind = SetType { key: spec.key_len(), data: spec.data_len };
         out.table.sets.insert(spec.name.to_owned(), kind);
     }
@@ -109,7 +111,7 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     notrack_tunnels(params, add);
     anti_spoofing::add_rules(add);
     if params.config.canary {
-        accept_canary(add);
+        canary::add_rules(add);
     }
     drop_forged(params, add);
     if params.config.encryption == EncryptionMode::Require {
@@ -143,17 +145,6 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     snat_kube_proxy_marked(params.overlay, add);
     egress::masquerade(ranges, params.tunnel_ports().collect(), params.config, add);
     egress::masquerade_into_tunnel(ranges, add);
-}
-
-/// Lets the canary reach the mesh port of other nodes, which pods must not. Its first attempts and its
-/// replies do not count as traffic on a tunnel. Its retries do, so that they start the search for a detour.
-fn accept_canary(add: &mut AddRule<'_>) {
-    let request = Rule::default().sport_prefilter(*CANARY_PORTS.start(), *CANARY_RETRY_PORTS.end());
-    let reply = Rule::default().sport(PROBE_PORT);
-    for rule in [request, reply] {
-        add("forward", rule.iif_prefix(CANARY_VETH).goto("canary"));
-    }
-    add("canary", Rule::default().max_sport(*CANARY_PORTS.end()).set_priority(PROBE_PRIORITY));
 }
 
 /// Drops packets to the VXLAN port that a pod or a local process created, because their payload

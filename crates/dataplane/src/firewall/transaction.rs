@@ -6,7 +6,7 @@ use weft_nftables::table::TableId;
 use weft_nftables::verify::{Activity, Structure};
 
 use super::spec::{DynamicSets, ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
-use super::{egress_guard, port_reuse, traffic};
+use super::{canary, egress_guard, port_reuse, traffic};
 use weft_netlink::codec::{Writer, attr, be32, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
@@ -42,7 +42,7 @@ pub(crate) fn replace(
         let flags = if spec.data_len > 0 { NFT_SET_MAP } else { 0 };
         batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| new_set(w, spec, id, flags));
     }
-    for sets in [&traffic::SETS, &port_reuse::SETS] {
+    for sets in [&traffic::SETS, &port_reuse::SETS, &canary::SETS] {
         let wanted = sets.specs.iter().filter(|spec| ruleset.table.sets.contains_key(spec.name));
         for (spec, id) in wanted.zip(&mut ids) {
             batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, |w| new_dynamic_set(w, spec, id, sets));

@@ -5,7 +5,7 @@ use weft_nftables::layout::Stage;
 use weft_nftables::render::is_weft_table;
 use weft_proto::api::canary::LossLocation;
 
-use super::packet::Probe;
+use super::packet::{Probe, is_sink};
 use crate::nftrace::Event;
 
 /// How much a trace on one node says about a loss, from least to most.
@@ -43,11 +43,19 @@ pub(super) trait HostRules {
     fn routing_rule(&mut self, event: &Event, is_routed: bool) -> Option<String>;
 }
 
+/// Which of a probe's frames a capture has seen on the uplink.
+pub(super) struct WireFrames {
+    pub device: String,
+    pub has_request: bool,
+    pub has_reply: bool,
+}
+
 pub(super) struct Explainer<'a> {
     pub node: &'a str,
     pub probe: Probe,
     /// Whether DNAT is expected.
     pub is_service: bool,
+    pub wire: Option<WireFrames>,
     pub rules: &'a mut dyn HostRules,
 }
 
@@ -67,6 +75,9 @@ impl Explainer<'_> {
                 break;
             }
         }
+        if last.as_ref().is_some_and(|it| it.evidence == Evidence::Forwarded) {
+            last = self.explain_wire(packets).or(last);
+        }
         last.unwrap_or_else(|| {
             let node = self.node;
             Finding::new(
@@ -77,6 +88,31 @@ impl Explainer<'_> {
                 ),
             )
         })
+    }
+
+    /// Explains a loss between netfilter and the uplink.
+    fn explain_wire(&self, packets: &[Vec<Event>]) -> Option<Finding> {
+        let (WireFrames { device, has_request, has_reply }, node) =
+            (self.wire.as_ref()?, self.node);
+        let leaves =
+            |it: &Event| it.is_in_tap(Stage::TapLeaving) && it.oif.as_ref() == Some(device);
+        let arrives = |it: &Event| it.iif.as_ref() == Some(device);
+        let events = || packets.iter().flatten();
+        let (direction, loss) = if *has_reply && !events().any(arrives) {
+            (
+                "ingress",
+                format!("its reply arrives on {device}, but is lost before the prerouting hook"),
+            )
+        } else if !has_request && events().any(leaves) {
+            ("egress", format!("it passes the postrouting hook, but {device} does not send it"))
+        } else {
+            return None;
+        };
+        let hint = format!(
+            "look for a filter on {node}: `tc qdisc show dev {device}; tc filter show dev {device} \
+             {direction}; nft list ruleset netdev`"
+        );
+        Some(Finding::new(Evidence::Node, format!("on {node}, {loss}"), hint))
     }
 
     fn explain_packet(&mut self, events: &[Event]) -> Option<Finding> {
@@ -125,7 +161,8 @@ impl Explainer<'_> {
         }
         let (evidence, place, hint) = match (leaving.and_then(|it| it.oif.as_ref()), delivered) {
             (Some(device), _)
-                if self.probe.needs_snat && headers.addresses?.0 == self.probe.from =>
+                if (self.probe.needs_snat || is_sink(self.probe.to))
+                    && headers.addresses?.0 == self.probe.from =>
             {
                 (
                     Evidence::Node,

@@ -12,6 +12,7 @@ use weft_proto::Family;
 
 use super::explain::{Evidence, Explainer, Finding, HostRules};
 use super::packet::Probe;
+use super::wire::WireCapture;
 use crate::kernel::routing::Routing;
 use crate::kernel::routing_rules;
 use crate::nftrace::{self, Event, Limits};
@@ -31,11 +32,13 @@ pub(super) async fn trace(taps: &Taps, config: &Config, probe: Probe, token: u32
     let is_service = config.kubernetes.service_address() == Some(probe.to);
     let explain = move || -> Result<Finding, NetlinkError> {
         let limits = Limits { timeout: TRACE_DURATION, packets: MAX_TRACED_PACKETS };
-        let routing = Routing::open()?;
+        let mut routing = Routing::open()?;
+        let capture = probe.needs_snat.then(|| WireCapture::start(&mut routing, probe, token));
         let (_, packets) =
             nftrace::collect(&routing, || match_token(probe, token, vxlan_port), limits, || true)?;
+        let wire = capture.flatten().map(WireCapture::finish);
         let rules = &mut KernelRules { routing, protocol: probe.protocol_number() };
-        Ok(Explainer { node: &name, probe, is_service, rules }.explain(&packets))
+        Ok(Explainer { node: &name, probe, is_service, wire, rules }.explain(&packets))
     };
     let (sender, receiver) = oneshot::channel();
     let result = async {
@@ -55,7 +58,7 @@ pub(super) async fn trace(taps: &Taps, config: &Config, probe: Probe, token: u32
 /// Returns the rules that match the requests and replies, also inside VXLAN.
 fn match_token(probe: Probe, token: u32, vxlan_port: u16) -> Vec<Rule> {
     let family = Family::of(probe.from);
-    let inner_offset = VXLAN_HEADERS_LEN + if family.is_ipv6() { 40 } else { 20 };
+    let inner_offset = VXLAN_HEADERS_LEN + probe.ip_header_len();
     let rules = |(offset, value): (u32, u32)| {
         let plain = Rule::default().family(family).l4proto(probe.protocol_number());
         let tunneled = Rule::default().l4proto(IPPROTO_UDP).dport(vxlan_port, vxlan_port);

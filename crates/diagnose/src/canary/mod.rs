@@ -2,20 +2,22 @@
 //! that pods use, so that status notices an outage whatever its cause. See docs/design/canary.md.
 //!
 //! ```text
-//! plan ─► round ─► prober ─► socket ─► endpoint (veth pair and addresses)
-//!           ├─► verdicts ─► status
-//!           └─► locate ─► explain
+//! peers ─► plan ─► round ─► prober ─► socket ─► endpoint (veth pair and addresses)
+//!                    ├─► verdicts ─► status
+//!                    └─► locate, wire ─► explain
 //! ```
 
 mod endpoint;
 mod explain;
 mod locate;
 mod packet;
+mod peers;
 mod plan;
 mod prober;
 mod round;
 mod socket;
 mod verdicts;
+mod wire;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -42,6 +44,7 @@ use weft_status::canary::list_checks;
 
 use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::RecentAddresses;
+use self::peers::RecentPeers;
 use self::prober::{MAX_CONCURRENT_REQUESTS, Prober};
 use self::round::Rounds;
 use self::verdicts::Verdicts;
@@ -124,6 +127,11 @@ impl Canary {
         lock(&self.status).clone()
     }
 
+    /// Returns the condition for the checks that have failed in the last round.
+    pub fn condition(&self) -> Option<Condition> {
+        condition(&lock(&self.status))
+    }
+
     pub(crate) fn recent_addresses(&self) -> RecentAddresses {
         self.rounds.as_ref().map(|it| it.prober.endpoint.recent_addresses()).unwrap_or_default()
     }
@@ -133,11 +141,11 @@ impl Canary {
         let Some(rounds) = &self.rounds else { return self.status() };
         let mut candidates = rounds.candidates();
         candidates.retain(|record| record.overlay.iter().any(|it| participants.contains(it)));
-        let mut verdicts = Verdicts::for_single_round();
-        match timeout(TEST_TIMEOUT, rounds.run(&candidates, &mut verdicts)).await {
+        let (mut peers, mut verdicts) = (RecentPeers::default(), Verdicts::for_single_round());
+        match timeout(TEST_TIMEOUT, rounds.run(&candidates, &mut peers, &mut verdicts)).await {
             Ok(result) => result.unwrap_or_else(idle_status),
             // An earlier failure still counts, but an earlier success must not pass the test.
-            Err(_) if condition(&self.status()).is_some() => self.status(),
+            Err(_) if self.condition().is_some() => self.status(),
             Err(_) => idle_status("its round timed out"),
         }
     }
@@ -151,16 +159,24 @@ impl Canary {
         }
         let (mut host_changes, mut views) = (rounds.dataplane.watch_host(), mesh.watch());
         let (mut verdicts, mut backoff) = (Verdicts::default(), INITIAL_INTERVAL);
+        let mut peers = RecentPeers::default();
         loop {
+            if host_changes.borrow_and_update().has_changed() {
+                verdicts.record_host_change(Instant::now());
+            }
             let (started, candidates) = (Instant::now(), rounds.candidates());
-            host_changes.mark_unchanged();
-            let status = rounds.run(&candidates, &mut verdicts).await.unwrap_or_else(|reason| {
+            let result = rounds.run(&candidates, &mut peers, &mut verdicts).await;
+            let status = result.unwrap_or_else(|reason| {
                 verdicts = Verdicts::default();
                 idle_status(reason)
             });
             let is_failing = status.results.iter().any(|it| it.state == CheckState::Failing);
             *lock(&self.status) = status;
-            if verdicts.is_confirming() {
+            let have_peers_changed = peers.forget_settled(&verdicts);
+            if have_peers_changed {
+                backoff = INITIAL_INTERVAL;
+            }
+            if have_peers_changed || verdicts.is_confirming() {
                 sleep(MIN_PAUSE).await;
                 continue;
             }
@@ -189,7 +205,7 @@ fn preferred_sessions(candidates: &[Arc<NodeRecord>]) -> Vec<(NodeId, u64)> {
 }
 
 /// Returns the condition for the failing checks, if there are any.
-pub fn condition(status: &CanaryStatus) -> Option<Condition> {
+pub(crate) fn condition(status: &CanaryStatus) -> Option<Condition> {
     let failing = || status.results.iter().filter(|result| result.state == CheckState::Failing);
     let traced = failing().find(|result| result.location.is_some()).or_else(|| failing().next())?;
     let paths = list_checks(&status.results, CheckState::Failing, CanaryCheck::describe_path);

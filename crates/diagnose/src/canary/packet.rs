@@ -8,10 +8,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use weft_dataplane::canary_link::{CANARY_MAC, GATEWAY_MAC};
+use weft_dataplane::sink_address;
 use weft_netlink::codec::be32;
-use weft_netlink::ip_frame::IpPacket;
+use weft_netlink::ip_frame::{DEFAULT_HOP_LIMIT, IpPacket};
 use weft_netlink::tcp_segment::{ACK, RST, SYN, Segment};
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_proto::Family;
 use weft_proto::api::canary::Transport;
 use weft_proto::names::PROBE_PORT;
 
@@ -24,6 +26,13 @@ const QUIC_CONNECTION_ID_OFFSET: usize = 6;
 const QUIC_HEADER_LEN: usize = 15;
 /// A QUIC server ignores shorter datagrams.
 const QUIC_MIN_DATAGRAM_LEN: usize = 1200;
+/// If the sink's rule is missing, the first router discards a probe with this hop limit.
+const SINK_HOP_LIMIT: u8 = 2;
+
+/// Returns true if probes to this destination end in the host's sink, and get no reply.
+pub(super) fn is_sink(to: SocketAddr) -> bool {
+    to == sink_address(Family::of(to.ip()))
+}
 
 /// A connection attempt from a canary, without its source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +48,10 @@ pub(super) struct Probe {
 impl Probe {
     pub(super) fn protocol_number(self) -> u8 {
         if self.protocol == Transport::Tcp { IPPROTO_TCP } else { IPPROTO_UDP }
+    }
+
+    pub(super) fn ip_header_len(self) -> u32 {
+        if self.from.is_ipv6() { 40 } else { 20 }
     }
 
     /// Returns the offsets in the transport header, and the values, that identify a request or a reply.
@@ -103,7 +116,9 @@ impl Packet {
             Kind::Reply => (!token, token.wrapping_add(1), SYN | ACK),
             Kind::Reset => (token.wrapping_add(1), 0, RST),
         };
-        Segment { from, to, sequence, acknowledgment, flags }.encode(CANARY_MAC, GATEWAY_MAC)
+        let hop_limit = if is_sink(to) { SINK_HOP_LIMIT } else { DEFAULT_HOP_LIMIT };
+        let segment = Segment { from, to, sequence, acknowledgment, flags };
+        segment.encode_with_hop_limit(CANARY_MAC, GATEWAY_MAC, hop_limit)
     }
 
     /// Decodes a request or a reply. A TCP reset is neither, because firewalls send resets too.

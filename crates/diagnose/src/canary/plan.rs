@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use weft_config::Config;
+use weft_dataplane::sink_address;
 use weft_proto::Family;
 use weft_proto::api::canary::{CanaryCheck, PodPath, Transport};
 use weft_proto::id::NodeId;
@@ -16,30 +17,37 @@ use super::prober::Description;
 /// Number of other nodes in a round, whatever the size of the cluster.
 pub(super) const MAX_PEERS: usize = 2;
 
-/// Another node whose canary is running.
+/// Another node whose canary is running, or was until the node fell silent.
 #[derive(Debug, Clone)]
 pub(super) struct Peer {
     pub record: Arc<NodeRecord>,
     pub canary: Description,
+    /// Whether its agent has stopped responding, which a rule on this host may have caused.
+    pub is_silent: bool,
+}
+
+/// What a plan needs to know about this node.
+pub(super) struct OwnNode<'a> {
+    /// The canary's addresses.
+    pub addresses: &'a [IpAddr],
+    pub underlay: &'a [IpAddr],
+    /// The families in which the host has a default route.
+    pub default_routes: &'a [Family],
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct PlannedCheck {
     pub check: CanaryCheck,
     pub probe: Probe,
-    /// The node whose canary is at the other end.
+    /// The node whose canary is at the other end, unless it is silent.
     pub peer: Option<NodeId>,
     /// The session of the agent at the other end, or 0.
     pub session: u64,
 }
 
-/// Returns the checks of a canary with these addresses, on a node with these underlay addresses.
-pub(super) fn plan(
-    config: &Config,
-    addresses: &[IpAddr],
-    underlay: &[IpAddr],
-    peers: &[Peer],
-) -> Vec<PlannedCheck> {
+/// Returns the checks of one round.
+pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<PlannedCheck> {
+    let OwnNode { addresses, underlay, default_routes } = node;
     let peers = &peers[..peers.len().min(MAX_PEERS)];
     let mut checks = Vec::new();
     for (own, protocol) in addresses.iter().flat_map(|own| Transport::ALL.map(|it| (*own, it))) {
@@ -51,7 +59,9 @@ pub(super) fn plan(
             checks.push(PlannedCheck {
                 check: CanaryCheck { path, peer: name, family, protocol },
                 probe: Probe { from, to: to.into(), protocol, needs_snat: path == PodPath::Egress },
-                peer: record.map(|record| record.node).filter(|_| path != PodPath::Egress),
+                peer: peer
+                    .filter(|peer| !peer.is_silent && path != PodPath::Egress)
+                    .map(|peer| peer.record.node),
                 session: record.map_or(0, |record| record.incarnation),
             });
         };
@@ -59,7 +69,9 @@ pub(super) fn plan(
         for peer in peers {
             let Some(theirs) = in_family(&peer.canary.addresses) else { continue };
             add(PodPath::ToNode, Some(peer), own, (theirs, PROBE_PORT));
-            add(PodPath::FromNode, Some(peer), theirs, (own, PROBE_PORT));
+            if !peer.is_silent {
+                add(PodPath::FromNode, Some(peer), theirs, (own, PROBE_PORT));
+            }
         }
         let is_served =
             |to: &SocketAddr| protocol == Transport::Tcp && Family::of(to.ip()) == family;
@@ -69,8 +81,13 @@ pub(super) fn plan(
         let has_snat = |to: &IpAddr| {
             config.masquerade && !config.no_masquerade_cidrs.iter().any(|net| net.contains(to))
         };
-        let reachable =
-            |peer: &&Peer| in_family(underlay).is_some() && !peer.record.is_behind_nat();
+        let sink = sink_address(family);
+        if protocol == Transport::Tcp && default_routes.contains(&family) && has_snat(&sink.ip()) {
+            add(PodPath::DefaultRoute, None, own, (sink.ip(), sink.port()));
+        }
+        let reachable = |peer: &&Peer| {
+            in_family(underlay).is_some() && !peer.is_silent && !peer.record.is_behind_nat()
+        };
         let egress = peers.iter().filter(reachable).find_map(|peer| {
             let port = match protocol {
                 Transport::Tcp => peer.canary.tcp_port?,
@@ -109,15 +126,21 @@ mod tests {
                 ..NodeRecord::default()
             }),
             canary: Description { addresses: both(32, number), tcp_port: Some(6782) },
+            is_silent: false,
         };
         let config = Config::parse(&MapEnv::new(settings.iter().copied()), &Flags::new()).unwrap();
-        plan(&config, &both(32, 0), &both(0, 0), &Vec::from_iter((1..=peer_count).map(peer)))
+        let node = OwnNode {
+            addresses: &both(32, 0),
+            underlay: &both(0, 0),
+            default_routes: &Family::ALL,
+        };
+        plan(&config, &node, &Vec::from_iter((1..=peer_count).map(peer)))
     }
 
     #[test]
     fn the_number_of_checks_does_not_grow_with_the_cluster() {
         let count = |peers| plan_for(peers, &[("KUBERNETES_SERVICE_HOST", "10.96.0.1")]).len();
-        assert_eq!([0, 1, 2, 5000].map(count), [5, 17, 25, 25]);
+        assert_eq!([0, 1, 2, 5000].map(count), [7, 19, 27, 27]);
     }
 
     #[test]

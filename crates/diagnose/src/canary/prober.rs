@@ -126,8 +126,12 @@ impl Prober {
 
     /// Returns `None` if the peer has no canary that could answer now.
     pub(super) async fn describe(&self, peer: NodeId) -> Option<Description> {
-        let description: Description = self.call(peer, &Request::Describe).await?;
-        description.addresses.iter().all(|it| self.is_owner(peer, *it)).then_some(description)
+        self.call(peer, &Request::Describe).await.filter(|it| self.is_plausible(peer, it))
+    }
+
+    /// Returns true if the peer owns all addresses in its description.
+    pub(super) fn is_plausible(&self, peer: NodeId, description: &Description) -> bool {
+        description.addresses.iter().all(|it| self.is_owner(peer, *it))
     }
 
     pub(super) async fn call<T: DeserializeOwned>(
@@ -157,11 +161,11 @@ impl Prober {
         let mut traces = Box::pin(async {
             tokio::join!(locate::trace(&self.taps, &self.config, probe, token), remote)
         });
-        let attempt = is_sender.then(|| wiring.socket.start(probe, token));
+        let mut attempt = is_sender.then(|| wiring.socket.start(probe, token));
         let (local, remote) = loop {
             match tokio::time::timeout(RESEND_INTERVAL, &mut traces).await {
                 Ok(findings) => break findings,
-                Err(_) => attempt.iter().for_each(Attempt::retry),
+                Err(_) => attempt.iter_mut().for_each(Attempt::retry),
             }
         };
         if let Some(mut attempt) = attempt

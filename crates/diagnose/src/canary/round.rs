@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{FutureExt, join_all};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
-use weft_dataplane::DataplaneHandle;
+use weft_dataplane::{DataplaneHandle, sink_address};
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
 use weft_kube::Kube;
@@ -20,7 +20,8 @@ use weft_proto::wire::v1::{CANARY_CAPABILITY, NodeRecord};
 
 use super::endpoint::Wiring;
 use super::packet::Probe;
-use super::plan::{MAX_PEERS, Peer, PlannedCheck, plan};
+use super::peers::RecentPeers;
+use super::plan::{MAX_PEERS, OwnNode, Peer, PlannedCheck, plan};
 use super::prober::{CONTROL_TIMEOUT, Prober, Request};
 use super::verdicts::{Outcome, Sample, Verdicts};
 
@@ -66,12 +67,21 @@ impl Rounds {
     pub(super) async fn run(
         &self,
         candidates: &[Arc<NodeRecord>],
+        recent: &mut RecentPeers,
         verdicts: &mut Verdicts,
     ) -> Result<CanaryStatus, String> {
         let wiring = self.prober.endpoint.wiring().await?;
-        let peers = self.find_peers(candidates).await;
-        let checks =
-            plan(&self.prober.config, &wiring.addresses, &self.dataplane.underlay(), &peers);
+        let asked_at = Instant::now();
+        let responding = self.find_peers(candidates, recent).await;
+        let is_member = |peer: &Peer| self.prober.is_plausible(peer.record.node, &peer.canary);
+        let peers = recent.select(responding, is_member, verdicts, asked_at);
+        let families = wiring.addresses.iter().map(|address| Family::of(*address));
+        let node = OwnNode {
+            addresses: &wiring.addresses,
+            underlay: &self.dataplane.underlay(),
+            default_routes: &Vec::from_iter(families.filter(|it| has_route(sink_address(*it)))),
+        };
+        let checks = plan(&self.prober.config, &node, peers);
         if checks.is_empty() {
             return Err("CANARY_SKIP exempts all of its paths".to_owned());
         }
@@ -115,15 +125,24 @@ impl Rounds {
         verdicts.record_trace(&due, finding, Instant::now());
     }
 
-    async fn find_peers(&self, candidates: &[Arc<NodeRecord>]) -> Vec<Peer> {
-        let candidates = &candidates[..candidates.len().min(MAX_CANDIDATES)];
-        let (preferred, others) = candidates.split_at(candidates.len().min(MAX_PEERS));
+    /// Asks candidates for their canaries, until the round has enough peers.
+    async fn find_peers(&self, candidates: &[Arc<NodeRecord>], recent: &RecentPeers) -> Vec<Peer> {
+        let wanted = MAX_PEERS - recent.silent().count();
+        let is_silent = |it: &NodeRecord| recent.silent().any(|peer| peer.record.node == it.node);
+        let candidates = Vec::from_iter(
+            candidates.iter().filter(|it| !is_silent(it)).take(MAX_CANDIDATES).cloned(),
+        );
+        let (preferred, others) = candidates.split_at(candidates.len().min(wanted));
         let describe = |record: Arc<NodeRecord>| async {
-            Some(Peer { canary: self.prober.describe(record.node).await?, record })
+            Some(Peer {
+                canary: self.prober.describe(record.node).await?,
+                record,
+                is_silent: false,
+            })
         };
         let mut peers = Vec::new();
         for group in [preferred, others] {
-            if peers.len() < MAX_PEERS {
+            if peers.len() < wanted {
                 let descriptions = Vec::from_iter(group.iter().cloned().map(describe));
                 peers.extend(join_all(descriptions).await.into_iter().flatten());
             }
@@ -154,6 +173,8 @@ impl Rounds {
     /// Finds out what it means that a probe has no reply, by contacting its target from the host.
     async fn control(&self, path: PodPath, probe: Probe) -> Outcome {
         match path {
+            // The peer is silent. Otherwise `send_to_peer` has the control.
+            PodPath::ToNode => Outcome::HostAlsoFails,
             PodPath::Egress if !host_gets_reply(probe).await => Outcome::HostAlsoFails,
             PodPath::Service if !self.is_api_server_up(probe).await => Outcome::Inconclusive,
             _ => Outcome::Lost,
@@ -187,6 +208,12 @@ impl Rounds {
         }
         Sample { check, session, outcome }
     }
+}
+
+/// Returns true if the host has a route to this destination. Sends no packet.
+fn has_route(to: SocketAddr) -> bool {
+    let socket = std::net::UdpSocket::bind((Family::of(to.ip()).unspecified(), 0));
+    socket.is_ok_and(|socket| socket.connect(to).is_ok())
 }
 
 async fn host_gets_reply(probe: Probe) -> bool {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
+use weft_dataplane::read_sink;
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
 use weft_netlink::conntrack::{self, Tuple};
@@ -18,7 +19,7 @@ use weft_netlink::socket::NetlinkSocket;
 use weft_proto::api::canary::Transport;
 use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS, PROBE_PORT};
 
-use super::packet::{Kind, Packet, Probe};
+use super::packet::{Kind, Packet, Probe, is_sink};
 use crate::tap::open_netfilter;
 
 /// The socket reads one frame per this interval on average, because any pod can send to it.
@@ -29,7 +30,7 @@ const FLOOD_PAUSE: Duration = Duration::from_millis(100);
 /// For this time after the rate limit was reached, a lost probe proves nothing.
 const FLOOD_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The part of a frame that holds the headers and the token.
-const SNAPSHOT_LEN: usize = 128;
+pub(super) const SNAPSHOT_LEN: usize = 128;
 
 pub(super) struct CanarySocket {
     pub link: u32,
@@ -100,7 +101,7 @@ impl CanarySocket {
     pub(super) fn start(&self, probe: Probe, token: u32) -> Attempt<'_> {
         let (sender, reply) = oneshot::channel();
         lock(&self.state).pending.insert(token, (probe, Some(sender)));
-        let attempt = Attempt { socket: self, probe, token, reply };
+        let mut attempt = Attempt { socket: self, probe, token, reply, ports: Vec::new() };
         attempt.open_flow(&CANARY_PORTS);
         attempt
     }
@@ -138,28 +139,38 @@ pub(super) struct Attempt<'a> {
     probe: Probe,
     token: u32,
     reply: oneshot::Receiver<()>,
+    /// The source ports of its flows.
+    ports: Vec<u16>,
 }
 
 impl Attempt<'_> {
-    fn open_flow(&self, ports: &RangeInclusive<u16>) {
+    fn open_flow(&mut self, ports: &RangeInclusive<u16>) {
         let count = self.socket.flow_count.fetch_add(1, Ordering::Relaxed);
         let port = ports.start() + count % (ports.end() - ports.start() + 1);
+        self.ports.push(port);
         self.socket.send(self.probe.request(port, self.token));
     }
 
+    fn has_reached_sink(&self) -> bool {
+        is_sink(self.probe.to)
+            && read_sink(&mut lock(&self.socket.state).netfilter)
+                .is_ok_and(|ports| ports.iter().any(|port| self.ports.contains(port)))
+    }
+
     /// Opens another flow, which may take another link of a bond or another endpoint of a Service.
-    pub(super) fn retry(&self) {
+    pub(super) fn retry(&mut self) {
         self.open_flow(&CANARY_RETRY_PORTS);
     }
 
-    /// Returns true if a reply arrives in time. Do not call it again after it has returned true.
+    /// Returns true if a reply arrives in time, or if a flow reaches the sink. Do not call it again after it
+    /// has returned true.
     pub(super) async fn wait(&mut self, timeout: Duration) -> bool {
-        if tokio::time::timeout(timeout, &mut self.reply).await.is_ok() {
+        if self.has_reached_sink() || tokio::time::timeout(timeout, &mut self.reply).await.is_ok() {
             return true;
         }
         // After a stall of this process, the reply may still be in the socket's queue.
         self.socket.drain();
-        self.reply.try_recv().is_ok()
+        self.reply.try_recv().is_ok() || self.has_reached_sink()
     }
 }
 

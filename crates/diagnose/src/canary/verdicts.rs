@@ -29,9 +29,9 @@ pub(super) enum Outcome {
     Answered,
     /// No flow was answered, although the target was able to answer.
     Lost,
-    /// The host's own packets to the target are lost too: a firewall between the nodes closes the port,
-    /// or `DataPath` reports the tunnel. This is a failure only if a trace finds a rule, or if egress stops
-    /// together with the Service.
+    /// The host's own packets to the target are lost too: a firewall between the nodes closes the port, the
+    /// peer is silent, or `DataPath` reports the tunnel. This is a failure only if a trace finds where a node
+    /// loses the probe.
     HostAlsoFails,
     /// The target may have been unable to answer.
     Inconclusive,
@@ -57,8 +57,6 @@ struct Trace {
 struct History {
     session: u64,
     has_passed: bool,
-    /// Whether the replies stopped in the same round as the Service's, and neither has recovered.
-    stopped_with_service: bool,
     outcome: Outcome,
     /// When the current series of lost rounds began, and its length.
     losses: Option<(Instant, u32)>,
@@ -71,7 +69,6 @@ impl History {
         Self {
             session: *session,
             has_passed: false,
-            stopped_with_service: false,
             outcome: *outcome,
             losses: None,
             inconclusive_rounds: 0,
@@ -83,9 +80,15 @@ impl History {
         match (self.outcome, self.trace.as_ref().map(|trace| trace.finding.evidence)) {
             (Outcome::Answered, _) => CheckState::Verified,
             (Outcome::Lost, None) => CheckState::Retrying,
-            (Outcome::Lost, Some(_)) | (_, Some(Evidence::Rule)) => CheckState::Failing,
+            (Outcome::Lost, Some(_)) | (_, Some(Evidence::Node | Evidence::Rule)) => {
+                CheckState::Failing
+            }
             _ => CheckState::Untested,
         }
+    }
+
+    fn is_confirming(&self) -> bool {
+        self.losses.is_some() && self.trace.is_none()
     }
 
     fn record(&mut self, outcome: Outcome, now: Instant) {
@@ -128,25 +131,10 @@ impl Verdicts {
     /// Records a round, and forgets the checks that were not part of it, unless they are failing.
     pub(super) fn record(&mut self, samples: impl IntoIterator<Item = Sample>, now: Instant) {
         let mut previous = std::mem::take(&mut self.checks);
-        let samples = Vec::from_iter(samples);
-        let silent_service = samples
-            .iter()
-            .find(|it| it.check.path == PodPath::Service && it.outcome != Outcome::Answered);
-        let is_service_silent = silent_service.is_some();
-        let has_service_just_stopped = silent_service
-            .and_then(|it| previous.get(&it.check))
-            .is_some_and(|it| it.outcome == Outcome::Answered);
         for sample in samples {
             let history = previous.remove(&sample.check).filter(|it| it.session == sample.session);
             let mut history = history.unwrap_or_else(|| History::new(&sample));
-            // A closed port on one peer does not explain why two unrelated targets stop answering at once.
-            let have_both_stopped =
-                has_service_just_stopped && history.outcome == Outcome::Answered;
-            history.stopped_with_service = (sample.check.path, sample.outcome)
-                == (PodPath::Egress, Outcome::HostAlsoFails)
-                && (have_both_stopped || is_service_silent && history.stopped_with_service);
-            let outcome = if history.stopped_with_service { Outcome::Lost } else { sample.outcome };
-            history.record(outcome, now);
+            history.record(sample.outcome, now);
             self.checks.insert(sample.check, history);
         }
         previous.values_mut().for_each(|history| history.record(Outcome::Inconclusive, now));
@@ -156,6 +144,16 @@ impl Verdicts {
 
     pub(super) fn record_host_change(&mut self, now: Instant) {
         self.host_changed_at = Some(now);
+    }
+
+    pub(super) fn has_host_changed_since(&self, time: Instant) -> bool {
+        self.host_changed_at > Some(time)
+    }
+
+    /// Returns true if a check with this peer fails, or is losing its flows and has no verdict yet.
+    pub(super) fn is_losing(&self, peer: &str) -> bool {
+        let of_peer = self.checks.iter().filter(|(check, _)| check.peer.as_deref() == Some(peer));
+        of_peer.map(|(_, it)| it).any(|it| it.is_confirming() || it.state() == CheckState::Failing)
     }
 
     fn needs_trace(&self, check: &CanaryCheck, history: &History, now: Instant) -> bool {
@@ -172,7 +170,7 @@ impl Verdicts {
             return self.is_single_round || count >= MIN_LOST_ROUNDS && now >= since + grace_period;
         };
         let is_failing = |history: &History| history.state() == CheckState::Failing;
-        let has_changed = self.host_changed_at > Some(*at);
+        let has_changed = self.has_host_changed_since(*at);
         if !is_failing(history) {
             return has_changed && now >= *at + MAX_TRACE_INTERVAL;
         }
@@ -210,7 +208,7 @@ impl Verdicts {
 
     /// Returns true if a check is losing its flows, and has no verdict yet.
     pub(super) fn is_confirming(&self) -> bool {
-        self.checks.values().any(|history| history.losses.is_some() && history.trace.is_none())
+        self.checks.values().any(History::is_confirming)
     }
 
     pub(super) fn results(&self) -> Vec<CanaryResult> {
@@ -307,8 +305,10 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_the_host_cannot_reach_fails_only_if_a_rule_is_found() {
-        assert_eq!(Rounds::new(Evidence::Rule).run(3, [HostAlsoFails; 2]), [Failing; 2]);
+    fn a_target_that_the_host_cannot_reach_fails_only_if_a_node_loses_the_probe() {
+        for evidence in [Evidence::Rule, Evidence::Node] {
+            assert_eq!(Rounds::new(evidence).run(3, [HostAlsoFails; 2]), [Failing; 2]);
+        }
         let mut rounds = Rounds::new(Evidence::Forwarded);
         assert_eq!(rounds.run(1000, [HostAlsoFails; 2]), [Untested; 2]);
         assert_eq!((rounds.trace_count, rounds.verdicts.is_confirming()), (1, false));
@@ -325,33 +325,5 @@ mod tests {
         assert_eq!(rounds.trace_count, 2);
         assert_eq!(rounds.run(1, [Answered, Lost]), [Verified, Failing]);
         assert!(rounds.verdicts.results()[1].location.is_some());
-    }
-
-    #[test]
-    fn egress_that_the_host_loses_too_counts_only_if_it_stops_with_the_service() {
-        let egress_state = |rounds: &[[Outcome; 2]]| {
-            let mut verdicts = Verdicts::default();
-            for outcomes in [[Answered; 2]].iter().chain(rounds) {
-                let paths = [PodPath::Service, PodPath::Egress].into_iter().zip(*outcomes);
-                let samples = paths.map(|(path, outcome)| {
-                    let check = CanaryCheck {
-                        path,
-                        peer: None,
-                        family: Family::V4,
-                        protocol: Transport::Tcp,
-                    };
-                    Sample { check, session: 0, outcome }
-                });
-                verdicts.record(samples, Instant::now());
-            }
-            verdicts.results()[1].state
-        };
-        let both = [Inconclusive, HostAlsoFails];
-        let closed_port = [Answered, HostAlsoFails];
-        let api_outage = [Inconclusive, Answered];
-        assert_eq!(egress_state(&[both, both, both]), Retrying);
-        for rounds in [[closed_port, both], [api_outage, both], [both, closed_port]] {
-            assert_eq!(egress_state(&rounds), Untested, "{rounds:?}");
-        }
     }
 }

@@ -20,6 +20,7 @@ pub(crate) struct Link {
     pub(crate) is_up: bool,
     /// True for the host-side veth of a Docker container.
     pub(crate) no_arp: bool,
+    pub(crate) is_ethernet: bool,
     kind: String,
     mtu: u32,
     alias: String,
@@ -48,10 +49,12 @@ impl fmt::Display for Link {
 }
 
 pub(crate) fn parse_link(payload: &[u8]) -> Option<(u32, Link)> {
-    let route::Link { index, name, up, carrier, no_arp, mut kind, mtu, alias, counters, .. } =
-        route::Link::parse(payload)?;
+    let route::Link {
+        index, name, up, carrier, no_arp, mac, mut kind, mtu, alias, counters, ..
+    } = route::Link::parse(payload)?;
     kind.extend((!kind.is_empty()).then_some(' '));
-    Some((index, Link { name, is_up: up && carrier, no_arp, kind, mtu, alias, counters }))
+    let (is_up, is_ethernet) = (up && carrier, mac != [0; 6]);
+    Some((index, Link { name, is_up, no_arp, is_ethernet, kind, mtu, alias, counters }))
 }
 
 /// Appends ` word value`, if there is a value.

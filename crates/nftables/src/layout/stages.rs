@@ -159,6 +159,8 @@ stages! {
 
     /// Runs after network policy, and before SNAT.
     FlowsPostrouting: FLOWS, "postrouting", Filter, POST_ROUTING, SNAT - 20;
+    /// Runs before all other SNAT, because the first translation ends the NAT chains.
+    CanarySink: NFT_TABLE, "canary-sink", Nat, POST_ROUTING, CONNTRACK + 1;
     /// Runs before all masquerading.
     BalancerSnat: BALANCER, "postrouting", Nat, POST_ROUTING, SNAT - 10;
     /// Sees the connections that got no egress IP, before all masquerading.

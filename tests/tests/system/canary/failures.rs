@@ -105,6 +105,43 @@ fn a_drop_in_iptables_legacy_is_a_failure() -> Result {
 }
 
 #[test]
+fn a_rule_that_also_cuts_the_mesh_is_named() -> Result {
+    let rule = "on n1, rule 2 of chain inet other wall";
+    check_outages(&[
+        (filter("input", "iifname eth0 meta l4proto udp drop"), &["to pods on n2", rule]),
+        (filter("output", "oifname eth0 meta l4proto udp drop"), &["to pods on n2", rule]),
+    ])
+}
+
+#[test]
+fn a_drop_that_also_blocks_the_host_is_a_failure() -> Result {
+    let legacy = "iptables-legacy -w -t mangle % POSTROUTING -o eth0 -p tcp -j DROP";
+    check_outages(&[
+        (HostChange::tc_drop("eth0", "egress"), &["out through SNAT", "eth0 does not send it"]),
+        (
+            HostChange::tc_drop("eth0", "ingress"),
+            &["out through SNAT", "its reply arrives on eth0"],
+        ),
+        (
+            HostChange::with_verbs(legacy, ["-A", "-D"]),
+            &["out through SNAT", "iptables-legacy-save"],
+        ),
+    ])
+}
+
+#[test]
+fn a_rule_that_spares_private_addresses_is_named() -> Result {
+    let public = "ip daddr != { 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 }";
+    let parts = ["fail along the default route.", "of chain inet other wall"];
+    let proxy =
+        format!("nat hook prerouting priority -100; {public} meta l4proto tcp redirect to 7892");
+    check_outages(&[
+        (filter("forward", &format!("{public} reject")), &parts),
+        (HostChange::nftables(&proxy), &parts),
+    ])
+}
+
+#[test]
 fn both_nodes_name_the_one_that_drops_incoming_connections() -> Result {
     let testbed = Testbed::start()?;
     testbed.wait_verified()?;
@@ -129,7 +166,7 @@ fn a_single_node_without_pods_is_tested_and_a_path_can_be_exempt() -> Result {
     let mut cluster = Cluster::builder().nodes(1).start()?;
     let node = cluster.node_mut(1);
     wait_for_output(node, "status", 0, &["verified: local"])?;
-    wait_for_output(node, "test", 0, &["PASSED", "2 new connections"])?;
+    wait_for_output(node, "test", 0, &["PASSED", "3 new connections"])?;
     node.exec(&["sh", "-c", &filter("forward", "meta l4proto udp drop").apply])?;
     wait_for_output(
         node,
@@ -141,7 +178,7 @@ fn a_single_node_without_pods_is_tested_and_a_path_can_be_exempt() -> Result {
 
     node.spec_mut().env.push(("CANARY_SKIP".into(), "local/udp".into()));
     node.restart()?;
-    wait_verified(node, 1)?;
+    wait_verified(node, 2)?;
     wait_healthy([&*node])?;
     node.spec_mut().env.push(("CANARY_SKIP".into(), "all".into()));
     node.restart()?;
@@ -153,5 +190,5 @@ fn a_single_node_without_pods_is_tested_and_a_path_can_be_exempt() -> Result {
 #[test]
 fn all_paths_are_verified_without_ipv4() -> Result {
     let cluster = Cluster::builder().nodes(2).without_ipv4().start()?;
-    wait_verified(cluster.node(1), 8).map(drop)
+    wait_verified(cluster.node(1), 9).map(drop)
 }

@@ -27,8 +27,8 @@ fn pods_get_every_address_including_those_of_the_canaries() -> Result {
     let cluster =
         Cluster::builder().nodes(2).range("10.32.0.0/28").env("LEASE_COOLDOWN", "1s").start()?;
     let pods = cluster.add_pods_on(&[1, 2])?;
-    let mut borrowed = wait_verified(cluster.node(1), 8)?.addresses;
-    borrowed.extend(wait_verified(cluster.node(2), 8)?.addresses);
+    let mut borrowed = wait_verified(cluster.node(1), 9)?.addresses;
+    borrowed.extend(wait_verified(cluster.node(2), 9)?.addresses);
     let more = cluster.add_pods_on(&[1; 10])?;
     for address in borrowed {
         ensure!(more.iter().any(|pod| pod.address() == address), "no pod has {address}");
@@ -41,7 +41,7 @@ fn pods_get_every_address_including_those_of_the_canaries() -> Result {
         ensure!(node.exec(&["ip", "route", "show", "dev", "weft-canary"])?.trim().is_empty());
     }
     more[0].detach()?;
-    ensure!(wait_verified(cluster.node(1), 2)?.addresses == [more[0].address()]);
+    ensure!(wait_verified(cluster.node(1), 3)?.addresses == [more[0].address()]);
     Ok(())
 }
 
@@ -59,8 +59,8 @@ fn default_deny_does_not_apply_and_no_flow_is_shown() -> Result {
     }
     lab.converge()?;
     let node = lab.cluster.node(1);
-    let address = wait_verified(node, 12)?.addresses[0].to_string();
-    wait_for_output(node, "test", 0, &["36 new connections from a pod's address got an answer\n"])?;
+    let address = wait_verified(node, 13)?.addresses[0].to_string();
+    wait_for_output(node, "test", 0, &["39 new connections from a pod's address got an answer\n"])?;
     let flows = run_agent(node, "flows --all -o json")?;
     flows.assert_output(0, &[])?;
     ensure!(node.exec(&["conntrack", "-L"])?.contains(&address));
@@ -82,20 +82,36 @@ fn a_frozen_peer_a_closed_port_and_a_deleted_veth_raise_no_alarm() -> Result {
             Ok(results.iter().filter(|it| it.state == CheckState::Verified).count() == count)
         })
     };
-    wait_for_count("all checks", 8)?;
+    wait_for_count("all checks", 9)?;
     peer.freeze()?;
-    wait_for_count("only the local checks", 2)?;
+    wait_for_count("only the local checks", 3)?;
     node.exec(&["ip", "link", "del", "weft-canary"])?;
     peer.exec(&["ip", "route", "flush", "dev", "weft-canary"])?;
     peer.thaw()?;
-    wait_for_count("the repairs", 8)?;
+    wait_for_count("the repairs", 9)?;
 
     let firewall = "table inet other { chain input { type filter hook input priority 0; tcp dport 6782 drop; }; }";
     peer.exec(&["nft", firewall])?;
-    wait_for_count("the closed port", 7)?;
+    wait_for_count("the closed port", 8)?;
     let untested =
         canary_status(node)?.results.into_iter().filter(|it| it.state == CheckState::Untested);
     let untested = Vec::from_iter(untested.map(|it| (it.check.path, it.check.protocol)));
     ensure!(untested == [(PodPath::Egress, Transport::Tcp)], "{untested:?}");
     wait_for_output(node, "test", 0, &["1 could not be tested"])
+}
+
+#[test]
+fn the_probes_of_the_default_route_do_not_leave_the_host() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).stopped().start()?;
+    let count_external = "table ip watch { chain c { type filter hook prerouting priority 0; \
+                          fib daddr type != { local, broadcast, multicast } counter; }; }";
+    cluster.underlay().exec(&["nft", count_external])?;
+    // An SNAT rule ends the NAT chains, and hand-written ones often have this priority.
+    let masquerade = "table ip other { chain c { type nat hook postrouting priority 0; oif eth0 masquerade; }; }";
+    cluster.node(1).exec(&["nft", masquerade])?;
+    cluster.node_mut(1).start()?;
+    wait_verified(cluster.node(1), 3)?;
+    let counter = cluster.underlay().exec(&["nft", "list table ip watch"])?;
+    ensure!(counter.contains("packets 0 "), "{counter}");
+    Ok(())
 }

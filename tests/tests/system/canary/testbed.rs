@@ -12,8 +12,14 @@ use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 pub(crate) const POD_CIDRS: [&str; 2] = ["10.32.0.0/12", "fd00:10::/48"];
 const SERVICE_IP: &str = "10.96.0.1";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Four checks each within the node, to its peer and from it, one to the Service, and two through SNAT.
-const CHECK_COUNT: usize = 15;
+/// An address of the underlay's host that the nodes reach through their default route.
+const EXTERNAL_IP: &str = "198.51.100.1";
+/// Four checks each within the node, to its peer and from it, two through SNAT, and one each to the Service
+/// and along the default route.
+const CHECK_COUNT: usize = 16;
+
+/// A classic BPF program that returns `TC_ACT_SHOT` for TCP over IPv4, and `TC_ACT_UNSPEC` otherwise.
+const DROP_TCP_BYTECODE: &str = "4,48 0 0 23,21 0 1 6,6 0 0 2,6 0 0 4294967295";
 
 pub(crate) fn canary_status(node: &Node) -> Result<CanaryStatus> {
     node.status()?.canary.context("the status has no canary")
@@ -50,6 +56,17 @@ impl HostChange {
         Self { apply, undo: "nft delete table inet other".to_owned() }
     }
 
+    /// Adds a tc filter that drops TCP over IPv4.
+    pub(crate) fn tc_drop(device: &str, direction: &str) -> Self {
+        Self {
+            apply: format!(
+                "tc qdisc replace dev {device} clsact; \
+                 tc filter add dev {device} {direction} pref 77 protocol ip bpf da bytecode '{DROP_TCP_BYTECODE}'"
+            ),
+            undo: format!("tc filter del dev {device} {direction} pref 77"),
+        }
+    }
+
     /// Runs a command whose `%` stands for the first verb, and later for the second.
     pub(crate) fn with_verbs(command: &str, [apply, undo]: [&str; 2]) -> Self {
         Self { apply: command.replace('%', apply), undo: command.replace('%', undo) }
@@ -81,6 +98,7 @@ impl Testbed {
             }
             cluster.node_mut(number).start()?;
         }
+        cluster.underlay().exec(&["ip", "address", "add", EXTERNAL_IP, "dev", "lo"])?;
         cluster.wait_ready()?;
         let pods = cluster.add_pods_on(&[1, 1, 2])?;
         let hosts = pods.iter().map(Pod::netns).chain([cluster.underlay()]);
@@ -116,7 +134,11 @@ impl Testbed {
     pub(crate) fn broken_paths(&self) -> Result<Vec<String>> {
         let [client, local, remote] = [0, 1, 2].map(|index| &self.pods[index]);
         let service = SocketAddr::new(SERVICE_IP.parse()?, 443);
-        let mut attempts = vec![("service", client, service, Transport::Tcp)];
+        let external = SocketAddr::new(EXTERNAL_IP.parse()?, ECHO_PORT);
+        let mut attempts = vec![
+            ("service", client, service, Transport::Tcp),
+            ("default-route", client, external, Transport::Tcp),
+        ];
         for (path, from, targets) in [
             ("local", client, addresses(local)?),
             ("to-node", client, addresses(remote)?),

@@ -15,8 +15,6 @@ use crate::canary::testbed::{HostChange, POD_CIDRS, Testbed};
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A harmless change is left in place for as long as the canary needs to confirm a failure.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
-/// A classic BPF program that returns `TC_ACT_SHOT` for TCP over IPv4, and `TC_ACT_UNSPEC` otherwise.
-const DROP_TCP_BYTECODE: &str = "4,48 0 0 23,21 0 1 6,6 0 0 2,6 0 0 4294967295";
 
 fn pick<'a>(rng: &mut SeededRng, choices: &[&'a str]) -> &'a str {
     choices[rng.below(choices.len())]
@@ -138,13 +136,7 @@ fn other_change(rng: &mut SeededRng) -> HostChange {
             apply: "ip xfrm policy add dir fwd action block".into(),
             undo: "ip xfrm policy flush".into(),
         },
-        _ => HostChange {
-            apply: format!(
-                "tc qdisc replace dev {device} clsact; \
-                 tc filter add dev {device} {direction} pref 77 protocol ip bpf da bytecode '{DROP_TCP_BYTECODE}'"
-            ),
-            undo: format!("tc filter del dev {device} {direction} pref 77"),
-        },
+        _ => HostChange::tc_drop(device, direction),
     }
 }
 

@@ -54,10 +54,10 @@ fn only_a_pod_with_host_ports_has_elements_for_them() {
 
 #[test]
 fn only_required_base_chains_exist() {
-    let minimal = ["arriving", "forward", "guard", "local", "marked", "postrouting"];
+    let minimal = ["arriving", "canary-sink", "forward", "guard", "local", "marked", "postrouting"];
     for encryption in [EncryptionMode::Off, EncryptionMode::Prefer, EncryptionMode::Require] {
         assert_eq!(base_chains(false, encryption), minimal);
-        let all = [&minimal[..5], &["output", "postrouting", "prerouting"]].concat();
+        let all = [&minimal[..6], &["output", "postrouting", "prerouting"]].concat();
         assert_eq!(base_chains(true, encryption), all);
     }
 }

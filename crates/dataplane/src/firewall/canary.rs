@@ -1,0 +1,74 @@
+//! The rules for the canary's packets.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use weft_netlink::codec::{attr, be16};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::{IPPROTO_TCP, NF_DROP, NFTA_DATA_VALUE, NFTA_SET_ELEM_KEY};
+use weft_nftables::batch::for_each_element;
+use weft_nftables::expr::{REG, Rule};
+use weft_nftables::layout::Stage;
+use weft_nftables::layout::signals::PROBE_PRIORITY;
+use weft_nftables::layout::tables::NFT_TABLE;
+use weft_nftables::types::PORT;
+use weft_proto::Family;
+use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS, CANARY_VETH, PROBE_PORT};
+
+use super::spec::{AddRule, DynamicSets, set};
+
+const SINK_SET: &str = "canary_sink";
+const HTTPS_PORT: u16 = 443;
+
+/// The source ports of the probes that have recently reached the sink.
+pub(super) const SETS: DynamicSets = DynamicSets {
+    specs: &[set(SINK_SET, PORT, &[2])],
+    capacity: 4096,
+    timeout: Duration::from_secs(2),
+    gc_interval: Some(Duration::from_secs(30)),
+};
+
+/// Returns the destination of the probes that the sink drops before they leave the host.
+///
+/// The addresses belong to no host (RFC 7526 and RFC 9637). Unlike private addresses, they are not among
+/// those that VPN clients and transparent proxies usually exempt.
+pub fn sink_address(family: Family) -> SocketAddr {
+    let address: IpAddr = match family {
+        Family::V4 => Ipv4Addr::new(192, 88, 99, 254).into(),
+        Family::V6 => Ipv6Addr::new(0x3fff, 0xfff, 0, 0, 0, 0, 0, 1).into(),
+    };
+    SocketAddr::new(address, HTTPS_PORT)
+}
+
+/// Returns the source ports of the probes that have reached the sink within the last two seconds.
+pub fn read_sink(netfilter: &mut NetlinkSocket) -> Result<Vec<u16>, NetlinkError> {
+    let mut ports = Vec::new();
+    for_each_element(netfilter, NFT_TABLE, SINK_SET, |element| {
+        let key = attr(element, NFTA_SET_ELEM_KEY).and_then(|key| attr(key, NFTA_DATA_VALUE));
+        ports.extend(key.and_then(be16));
+    })?;
+    Ok(ports)
+}
+
+fn match_requests() -> Rule {
+    Rule::default().sport_prefilter(*CANARY_PORTS.start(), *CANARY_RETRY_PORTS.end())
+}
+
+pub(super) fn add_rules(add: &mut AddRule<'_>) {
+    // Unlike a pod, the canary may reach the mesh port of other nodes.
+    for rule in [match_requests(), Rule::default().sport(PROBE_PORT)] {
+        add("forward", rule.iif_prefix(CANARY_VETH).goto("canary"));
+    }
+    // Its first attempts and its replies do not count as traffic on a tunnel. Its retries do, so that they
+    // start the search for a detour.
+    add("canary", Rule::default().max_sport(*CANARY_PORTS.end()).set_priority(PROBE_PRIORITY));
+
+    add(Stage::CanarySink.chain(), match_requests().iif_prefix(CANARY_VETH).goto("canary-leaving"));
+    for family in Family::ALL {
+        let probe =
+            Rule::default().ip_version(family).destination(sink_address(family).ip().into());
+        let recorded =
+            probe.l4proto(IPPROTO_TCP).load_transport_field(0, 2, REG).add_to_set(SINK_SET, REG);
+        add("canary-leaving", recorded.verdict(NF_DROP, None));
+    }
+}
