@@ -95,7 +95,9 @@ pub(crate) async fn cluster_ips(
 
 fn lease_matches(lease: &LeaseInfo, name: &str, address: Option<IpAddr>) -> bool {
     let pod = lease.workload_name().unwrap_or(&lease.key.container_id);
-    let named = pod == name || pod.split_once('/').is_some_and(|(_, short)| short == name);
+    let named = pod == name || pod.split_once('/').is_some_and(|(_, short)| short == name)
+        // A container's other names include its Compose service and its short ID.
+        || lease.names.iter().any(|own| own.eq_ignore_ascii_case(name));
     !lease.host_ifname.is_empty()
         && (named || address.is_some_and(|ip| lease.addresses.contains(&ip)))
 }

@@ -78,6 +78,12 @@ pub(crate) const WRITER_PORTS: Range<u32> = 0x6784_0000..0x6784_0020;
 /// Those for [`NetlinkSocket::open_unreported`].
 pub(crate) const UNREPORTED_PORTS: Range<u32> = WRITER_PORTS.start..WRITER_PORTS.start + 4;
 
+impl std::os::fd::AsFd for NetlinkSocket {
+    fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
 impl NetlinkSocket {
     /// Opens a socket in the network namespace of the calling thread.
     pub fn open(protocol: isize) -> std::io::Result<Self> {

@@ -46,7 +46,8 @@ pub(super) trait HostRules {
 /// Which of a probe's frames a capture has seen on the uplink.
 pub(super) struct WireFrames {
     pub device: String,
-    pub has_request: bool,
+    /// Whether the request is missing, and tc has dropped packets meanwhile.
+    pub is_request_dropped: bool,
     pub has_reply: bool,
 }
 
@@ -92,7 +93,7 @@ impl Explainer<'_> {
 
     /// Explains a loss between netfilter and the uplink.
     fn explain_wire(&self, packets: &[Vec<Event>]) -> Option<Finding> {
-        let (WireFrames { device, has_request, has_reply }, node) =
+        let (WireFrames { device, is_request_dropped, has_reply }, node) =
             (self.wire.as_ref()?, self.node);
         let leaves =
             |it: &Event| it.is_in_tap(Stage::TapLeaving) && it.oif.as_ref() == Some(device);
@@ -103,7 +104,7 @@ impl Explainer<'_> {
                 "ingress",
                 format!("its reply arrives on {device}, but is lost before the prerouting hook"),
             )
-        } else if !has_request && events().any(leaves) {
+        } else if *is_request_dropped && events().any(leaves) {
             ("egress", format!("it passes the postrouting hook, but {device} does not send it"))
         } else {
             return None;

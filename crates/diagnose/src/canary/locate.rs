@@ -36,7 +36,7 @@ pub(super) async fn trace(taps: &Taps, config: &Config, probe: Probe, token: u32
         let capture = probe.needs_snat.then(|| WireCapture::start(&mut routing, probe, token));
         let (_, packets) =
             nftrace::collect(&routing, || match_token(probe, token, vxlan_port), limits, || true)?;
-        let wire = capture.flatten().map(WireCapture::finish);
+        let wire = capture.flatten().map(|capture| capture.finish(&mut routing));
         let rules = &mut KernelRules { routing, protocol: probe.protocol_number() };
         Ok(Explainer { node: &name, probe, is_service, wire, rules }.explain(&packets))
     };

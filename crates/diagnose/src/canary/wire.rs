@@ -1,5 +1,5 @@
-//! Captures a probe's frames on the uplink. tc filters and the netdev hooks act between the interface and
-//! the hooks that a trace covers, so only a capture tells their drops from a loss in the network.
+//! Captures a probe's frames on the uplink. tc filters act between the interface and the hooks that a
+//! trace covers, so only a capture tells their drops from a loss in the network.
 
 use nix::libc::ETH_P_ALL;
 use weft_netlink::ip_frame::ETHERNET_HEADER_LEN;
@@ -13,6 +13,8 @@ use crate::kernel::routing::Routing;
 
 pub(super) struct WireCapture {
     device: String,
+    index: u32,
+    drops_before: Vec<u32>,
     sockets: Vec<PacketSocket>,
 }
 
@@ -29,10 +31,10 @@ impl WireCapture {
             PacketSocket::open(index, ETH_P_ALL as u16, &token_bytes).ok()
         };
         let sockets = probe.token_fields(token).into_iter().map(open).collect::<Option<_>>()?;
-        Some(Self { device, sockets })
+        Some(Self { device, index, drops_before: routing.qdisc_drops(index), sockets })
     }
 
-    pub(super) fn finish(self) -> WireFrames {
+    pub(super) fn finish(self, routing: &mut Routing) -> WireFrames {
         let (mut kinds, mut buffer) = (Vec::new(), [0; SNAPSHOT_LEN]);
         for socket in &self.sockets {
             while let Some(frame) = socket.receive(&mut buffer) {
@@ -40,6 +42,8 @@ impl WireCapture {
             }
         }
         let [has_request, has_reply] = [Kind::Request, Kind::Reply].map(|it| kinds.contains(&it));
-        WireFrames { device: self.device, has_request, has_reply }
+        // IPsec, or a neighbor that does not resolve, also keeps the request from the capture.
+        let has_drops = routing.qdisc_drops(self.index) != self.drops_before;
+        WireFrames { device: self.device, is_request_dropped: !has_request && has_drops, has_reply }
     }
 }

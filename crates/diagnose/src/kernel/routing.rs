@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use nix::libc::NETLINK_ROUTE;
 use weft_netlink::codec::be32;
-use weft_netlink::route::{self, Address, Neighbor, Nexthop, Route, Rule, Tunnel};
+use weft_netlink::route::{self, Address, Neighbor, Nexthop, Route, Rule, TcObject, Tunnel};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_proto::names::format_mac;
@@ -104,6 +104,14 @@ impl Routing {
 
     pub(crate) fn link(&self, name: &str) -> Option<(u32, &Link)> {
         self.links.iter().find(|(_, link)| link.name == name).map(|(index, link)| (*index, link))
+    }
+
+    /// Returns the drop counter of each qdisc of a link.
+    pub(crate) fn qdisc_drops(&mut self, link: u32) -> Vec<u32> {
+        let parse = |payload: &[u8]| {
+            TcObject::parse(payload).filter(|it| it.link == link).map(|it| it.drops)
+        };
+        self.socket.query(&route::tc(RTM_GETQDISC, 0, 0, 0, 0).dump(), parse).unwrap_or_default()
     }
 
     /// Returns all dumps by name, each at most `limit` bytes long. Interface aliases contain pod

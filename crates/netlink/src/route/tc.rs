@@ -2,7 +2,7 @@
 
 use crate::codec::{attr, text, u32_at};
 use crate::request::Request;
-use crate::uapi::{RTM_NEWQDISC, TC_H_CLSACT, TC_H_MAJ_MASK, TCA_KIND, TCA_OPTIONS};
+use crate::uapi::{RTM_NEWQDISC, TC_H_CLSACT, TC_H_MAJ_MASK, TCA_KIND, TCA_OPTIONS, TCA_STATS};
 
 /// A qdisc or a filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub struct TcObject {
     pub kind: String,
     /// The settings, whose format depends on the kind.
     pub options: Option<Vec<u8>>,
+    /// The packets that a qdisc or its filters have dropped.
+    pub drops: u32,
 }
 
 impl TcObject {
@@ -29,6 +31,8 @@ impl TcObject {
             info: u32_at(payload, 16)?,
             kind: text(attr(body, TCA_KIND)?),
             options: attr(body, TCA_OPTIONS).map(<[u8]>::to_vec),
+            // In `struct tc_stats`, this follows the bytes and the packets.
+            drops: attr(body, TCA_STATS).and_then(|stats| u32_at(stats, 12)).unwrap_or(0),
         })
     }
 }
