@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 use nix::unistd::geteuid;
 use weft_api::Token;
 use weft_cluster::identity::{node_key, session};
-use weft_cluster::state_dir;
+use weft_cluster::state_dir::{self, owner};
 use weft_config::{Config, ServiceProxyMode};
 use weft_controller::{BootParams, PendingBoot};
 use weft_dataplane::Dataplane;
@@ -36,7 +36,19 @@ use crate::wiring::{Components, wire};
 use crate::{autodetect, restart, standby};
 
 /// Runs the agent until SIGTERM or SIGINT.
-pub fn run(config: Config) -> Result<()> {
+pub fn run(mut config: Config) -> Result<()> {
+    // The host name is only the default for a new node.
+    if !config.has_explicit_name()
+        && let Some(name) = owner::stored_name(&config.state_dir, owner::identify_machine())
+        && name != config.node_name
+    {
+        tracing::info!(
+            host = config.node_name,
+            "the host was renamed; this node keeps the name {name}"
+        );
+        config.show_discovered("NODE_NAME", name.clone(), "STATE_DIR");
+        config.node_name = name;
+    }
     tracing::info!(
         "weft {} starting: node={} ipalloc-range={}",
         env!("CARGO_PKG_VERSION"),
@@ -283,7 +295,7 @@ fn open_state(config: &Config) -> Result<()> {
     make_dir(&config.state_dir, "STATE_DIR")?;
     make_dir(&config.run_dir, "RUN_DIR")?;
     state_dir::format::check_and_update(&config.state_dir)?;
-    state_dir::owner::check_and_claim(&config.state_dir, &config.node_name)?;
+    owner::check_and_claim(&config.state_dir, &config.node_name, owner::identify_machine())?;
     let archive =
         state_dir::archive::archive_if_requested(&config.state_dir).with_context(|| {
             format!("cannot archive the contents of {}", config.state_dir.display())

@@ -350,6 +350,11 @@ impl Config {
         }
     }
 
+    /// Returns true if the node's name is not merely the host name.
+    pub fn has_explicit_name(&self) -> bool {
+        matches!(self.source_of("NODE_NAME"), Some(Source::Env(_) | Source::Flag(_)))
+    }
+
     /// Returns true if the operator has set `UPLINK` or `NODE_IP`.
     pub fn has_explicit_uplink(&self) -> bool {
         let is_set = |name| matches!(self.source_of(name), Some(Source::Env(_) | Source::Flag(_)));
