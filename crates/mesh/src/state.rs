@@ -21,6 +21,7 @@ use crate::records::ledger_heads::LedgerHeadListener;
 use crate::records::table::Records;
 use crate::transport::auth::ClusterKeys;
 use crate::transport::disconnect_log::DisconnectLog;
+use crate::transport::name_dispute::NameDispute;
 use crate::transport::pool::Pool;
 use crate::transport::pre_auth::PreAuthLimiter;
 use crate::transport::rejections::{Peer, RejectionLog};
@@ -149,6 +150,7 @@ pub(crate) struct Duplicates {
 pub(crate) struct Diagnostics {
     pub(crate) counters: Mutex<BTreeMap<&'static str, u64>>,
     pub(crate) rejections: Mutex<RejectionLog>,
+    pub(crate) name_dispute: Mutex<NameDispute>,
     pub(crate) log_samplers: Mutex<BTreeMap<&'static str, LogSampler>>,
     /// Rate limit for logging lost connections.
     pub(crate) disconnects: Mutex<DisconnectLog>,
@@ -207,6 +209,18 @@ impl State {
                 address = %peer.address, by_us, reason, missed,
                 "handshake rejected: {}", failure.message
             );
+        }
+        if failure.code == Failure::NAME && lock(&self.cluster.id).is_none() {
+            let mut dispute = lock(&self.diagnostics.name_dispute);
+            let was_lost = dispute.is_lost();
+            if peer.name == self.own.name {
+                dispute.record_namesake();
+            } else if !by_us {
+                dispute.record_refusal(Instant::now());
+            }
+            if dispute.is_lost() && !was_lost {
+                tracing::warn!("a running member has this node's name: the agent stops connecting");
+            }
         }
         // A rejected node waits up to a second for the peer's proof, and another attempt may have
         // succeeded meanwhile.

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use weft_proto::api::Reason;
-use weft_tests::conditions::{find_condition, wait_condition, wait_no_condition};
+use weft_tests::conditions::{
+    CONDITION_TIMEOUT, find_condition, wait_condition, wait_no_condition,
+};
 use weft_tests::fault_log::{human_duration, record_fault};
-use weft_tests::{Cluster, Node, Result};
+use weft_tests::{Cluster, Node, Result, wait_until};
 
 const ORIGINAL: usize = 2;
 const COPY: usize = 4;
@@ -98,4 +100,28 @@ fn a_cloned_node_leases_nothing_while_the_original_runs() -> Result {
         ),
     );
     Ok(())
+}
+
+#[test]
+fn a_refused_node_with_the_same_name_does_not_replace_a_member_that_is_down() -> Result {
+    let builder = Cluster::builder().nodes(4).peers(3).node_env(COPY, "NODE_NAME", "n2");
+    let mut cluster = builder.stopped().start()?;
+    for number in 1..=3 {
+        cluster.node_mut(number).start()?;
+    }
+    cluster.wait_ready()?;
+    let pods = cluster.add_pods_on(&[1, ORIGINAL])?;
+    cluster.node_mut(COPY).start()?;
+    wait_until("the second n2 to be refused", CONDITION_TIMEOUT, || {
+        let log = std::fs::read_to_string(&cluster.node(COPY).spec().log)?;
+        Ok(log.contains("stops connecting"))
+    })?;
+    cluster.node_mut(ORIGINAL).kill9()?;
+    // This takes longer than the delay after which a new node may take a member's name.
+    wait_condition(cluster.node(1), &Reason::PeerDead)?;
+    ensure!(!cluster.node(COPY).agent()?.readiness()?.ready);
+    cluster.assert_reachable(&pods)?;
+
+    cluster.node_mut(COPY).restart()?;
+    cluster.node_mut(COPY).wait_ready(CONDITION_TIMEOUT).map(drop)
 }

@@ -36,6 +36,7 @@ pub const CLONE_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// confirms that this node is not a duplicate; see
 /// [`crate::membership::duplicate_identity::CloneRejections::may_connect`].
 const NOT_YET_ADMITTED: &str = "waiting for previously known peers to admit this node first";
+const NAME_IN_USE: &str = "a running member has this node's name";
 /// Time for in-flight requests to finish on the redundant one of two connections to a peer.
 const DRAIN_PERIOD: Duration = Duration::from_secs(3);
 
@@ -139,6 +140,14 @@ fn record_rejection(
             mismatch(state, role, exporter, node, hello) == KeyMismatch::PeerHasNone
         });
     state.record_rejection(Peer { address, node, name: &name, keyless }, by_us, failure);
+}
+
+/// Returns why this node must not start a handshake with `node` now.
+fn why_not_connect(state: &State, node: NodeId) -> Option<&'static str> {
+    if lock(&state.diagnostics.name_dispute).is_lost() {
+        return Some(NAME_IN_USE);
+    }
+    (!state.may_connect(node)).then_some(NOT_YET_ADMITTED)
 }
 
 /// Validates the hello of an authenticated peer, and checks it against this node's settings.
@@ -420,8 +429,8 @@ async fn client_handshake(
 ) -> Result<NodeId, DialError> {
     let failed = |e: StreamError| DialError::Failed(e.to_string());
     let key = peer_node(quic).ok_or_else(|| DialError::Failed("peer without a key".to_owned()))?;
-    if !state.may_connect(key) {
-        return Err(DialError::Failed(NOT_YET_ADMITTED.to_owned()));
+    if let Some(why) = why_not_connect(state, key) {
+        return Err(DialError::Failed(why.to_owned()));
     }
     let exporter = exporter(quic)?;
     let guard = SelfDialGuard::new(state, exporter);
@@ -541,9 +550,9 @@ async fn server_handshake(
     let quic = incoming.accept().map_err(tls)?.await.map_err(tls)?;
     let mut guard = CloseOnDrop(Some(quic.clone()));
     let key = peer_node(&quic).ok_or("peer without a key")?;
-    if !state.may_connect(key) {
-        quic.close(VarInt::from_u32(u32::from(Failure::BUSY)), NOT_YET_ADMITTED.as_bytes());
-        return Err(NOT_YET_ADMITTED.to_owned());
+    if let Some(why) = why_not_connect(state, key) {
+        quic.close(VarInt::from_u32(u32::from(Failure::BUSY)), why.as_bytes());
+        return Err(why.to_owned());
     }
     let exporter = exporter(&quic).map_err(|e| e.message())?;
     let (mut send, mut receive) = quic.accept_bi().await.map_err(|e| e.to_string())?;

@@ -5,6 +5,7 @@ pub mod auth;
 pub(crate) mod disconnect_log;
 pub(crate) mod endpoint;
 pub(crate) mod frame_budget;
+pub(crate) mod name_dispute;
 pub mod pool;
 pub(crate) mod pre_auth;
 pub(crate) mod rejections;
