@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use weft_proto::api::{Condition, Reason};
 
 use super::desired::condition;
@@ -22,6 +23,8 @@ const MAX_LISTED_REPAIRS: usize = 3;
 /// Maximum number of distinct repairs of kernel objects that are tracked at once. Software that
 /// reverts more objects is still detected through the tracked ones.
 const MAX_TRACKED_REPAIRS: usize = 1024;
+/// The repair that stands for all self-assigned IPv4 addresses, on any of weft's devices.
+const DEL_LINK_LOCAL: &str = "delete a link-local address";
 
 /// Advice for the operator when unknown software keeps reverting weft's changes.
 const GENERIC_HINT: &str = "find and stop that program: `nft monitor` shows which process changes rules, and `ip -ts \
@@ -31,7 +34,7 @@ const GENERIC_HINT: &str = "find and stop that program: `nft monitor` shows whic
 /// because dhcpcd only honors it above the per-interface sections.
 const DHCP_HINT: &str = "a DHCP client is treating pod interfaces as NICs: configure it to ignore devices named \
      weft*. For dhcpcd: `sed -i '1i denyinterfaces weft*' /etc/dhcpcd.conf && systemctl restart \
-     dhcpcd`";
+     dhcpcd`. For ConnMan, add `weft` to NetworkInterfaceBlacklist in /etc/connman/main.conf";
 
 /// Identifies a repair by its description and the index of the pod veth that it concerns, or 0. The
 /// index distinguishes a later veth of the same name.
@@ -56,6 +59,12 @@ struct RepairHistory {
 /// half-finished state. Operations for a pod are therefore keyed by its veth index, and those
 /// without an existing veth count only if there was no churn.
 pub(crate) fn as_repair(op: &Op, links: &BTreeMap<String, Link>, churn: bool) -> Option<Repair> {
+    // A DHCP client that gets no answer picks a new link-local address each time.
+    if let Op::DelAddr(_, IpNet::V4(net)) = op
+        && net.addr().is_link_local()
+    {
+        return Some((DEL_LINK_LOCAL.to_owned(), 0));
+    }
     match op.host_veth().map(|name| links.get(name).map_or(0, |link| link.index)) {
         None => Some((op.to_string(), 0)),
         Some(0) if churn => None,
@@ -101,7 +110,9 @@ impl RepairConflicts {
             0 => String::new(),
             n => format!(", and {n} more"),
         };
-        let by_dhcp = contested.iter().any(|((what, _), _)| what.starts_with(DEL_DEFAULT_PREFIX));
+        let by_dhcp = contested
+            .iter()
+            .any(|((what, _), _)| what.starts_with(DEL_DEFAULT_PREFIX) || what == DEL_LINK_LOCAL);
         Some(condition(
             Reason::KernelFight,
             format!(
@@ -127,7 +138,6 @@ impl RepairConflicts {
 mod tests {
     use weft_proto::Family;
 
-    use ipnet::IpNet;
     use weft_proto::names::host_ifname;
 
     use super::super::model::{DhcpDefault, LinkKind, LinkSpec, Observed, PodRoute};
@@ -176,6 +186,18 @@ mod tests {
         let route = DhcpDefault { dev: "weft-vx".to_owned(), family: Family::V4, metric: 205 };
         assert!(hint(&Op::DelDefault(route)).contains("denyinterfaces weft*"));
         assert!(hint(&Op::DelLink("weft".to_owned())).contains("nft monitor"));
+    }
+
+    #[test]
+    fn changing_link_local_addresses_are_one_conflict() {
+        let (mut conflicts, start) = (RepairConflicts::default(), Instant::now());
+        for number in 0..5 {
+            let net = format!("169.254.7.{number}/16").parse().unwrap();
+            let op = Op::DelAddr(host_ifname(&number.to_string(), "eth0"), net);
+            let repair = as_repair(&op, &BTreeMap::new(), false);
+            conflicts.record(start + Duration::from_secs(number), repair);
+        }
+        assert!(conflicts.condition(start).unwrap().hint.contains("dhcpcd"));
     }
 
     #[test]

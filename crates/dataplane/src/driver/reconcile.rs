@@ -43,7 +43,11 @@ impl Driver {
         let churn =
             std::mem::replace(&mut self.schedule.reconciled_generation, self.target.generation)
                 != self.target.generation;
+        let were_rules_intact = self.cache.rules.table == self.target.ruleset.table;
         let plan = self.plan_all();
+        // The desired rules change with the host, for example when the uplink loses its address.
+        let is_rule_update =
+            were_rules_intact && self.cache.rules.table != self.target.ruleset.table;
         let repaired = self.apply_rules();
         let done = self.execute(&plan);
         self.cache.peers_in_sync = self.is_fully_applied(&plan);
@@ -59,7 +63,7 @@ impl Driver {
         self.reconcile_adopted_pods();
         self.fast_path.devices_changed(&self.cache.observed);
         self.schedule_reap();
-        if let Ok(Some(what)) = &repaired {
+        if !is_rule_update && let Ok(Some(what)) = &repaired {
             self.record_repair(1, what);
             self.diagnostics.conflicts.record(Instant::now(), [((*what).to_owned(), 0)]);
         }

@@ -17,12 +17,30 @@ use super::iptables_legacy;
 /// Returns the ifindexes of the devices with a capture of all protocols. A capture on "any" is not
 /// included, because it sees each packet at ingress, before the fast path does.
 pub(crate) fn captured_devices() -> BTreeSet<u32> {
-    parse_packet_sockets(
-        &std::fs::read_to_string("/proc/thread-self/net/packet").unwrap_or_default(),
-    )
+    let read = |name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}"));
+    let mut sockets = parse_packet_sockets(&read("packet").unwrap_or_default());
+    if !sockets.is_empty() {
+        remove_lldp_sockets(&mut sockets, &read("dev_mcast").unwrap_or_default());
+    }
+    BTreeSet::from_iter(sockets)
 }
 
-fn parse_packet_sockets(sockets: &str) -> BTreeSet<u32> {
+/// Removes one socket for each device on which lldpd runs. Its sockets look like captures, but have a filter
+/// for LLDP. It also adds LLDP's multicast address to the device itself, which `tcpdump` never does.
+fn remove_lldp_sockets(sockets: &mut Vec<u32>, multicast_addresses: &str) {
+    const LLDP_ADDRESS_HEX: &str = "0180c200000e";
+    for line in multicast_addresses.lines() {
+        // The columns are the ifindex, the name, the number of users, the flag of `SIOCADDMULTI` and the address.
+        if let [index, _, _, "1", LLDP_ADDRESS_HEX] = Vec::from_iter(line.split_whitespace())[..]
+            && let Some(at) = sockets.iter().position(|device| index.parse() == Ok(*device))
+        {
+            sockets.swap_remove(at);
+        }
+    }
+}
+
+/// Returns the ifindex of each packet socket that receives all protocols of one device.
+fn parse_packet_sockets(sockets: &str) -> Vec<u32> {
     const ETH_P_ALL_HEX: &str = "0003";
     let device = |line: &str| {
         let mut columns = line.split_whitespace().skip(3);
@@ -112,7 +130,18 @@ mod tests {
             0000000000000000 3      3    0003   7     1 0      0      101
             0000000000000000 3      2    0003   0     1 0      0      102
             0000000000000000 3      3    88cc   9     1 0      0      103";
-        assert_eq!(parse_packet_sockets(sockets), [7].into());
+        assert_eq!(parse_packet_sockets(sockets), [7]);
+    }
+
+    #[test]
+    fn lldpd_is_no_capture_and_hides_none() {
+        let addresses = "7    wefta  1     1     0180c200000e
+                         8    weftb  1     1     0180c200000e
+                         9    weftc  1     0     0180c200000e
+                         9    weftc  1     1     01005e000001";
+        let mut sockets = vec![7, 8, 8, 9];
+        remove_lldp_sockets(&mut sockets, addresses);
+        assert_eq!(BTreeSet::from_iter(sockets), [8, 9].into());
     }
 
     #[test]
