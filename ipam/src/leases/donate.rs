@@ -63,7 +63,7 @@ impl LeaseTable {
     }
 
     /// Returns the intervals of a block that are neither leased nor withheld.
-    fn gaps(&self, block: Span) -> Vec<(u128, u128)> {
+    pub(super) fn gaps(&self, block: Span) -> Vec<(u128, u128)> {
         let family = block.family;
         let leased = self
             .holders

@@ -4,7 +4,7 @@
 //! Allocation takes the lowest never-used address, then the least recently freed one, so a freed
 //! address is reused as late as possible. If nothing else is left, it is reused even before its
 //! cooldown ends. [`LeaseTable::cooled_count`] returns how many addresses are available without
-//! cutting a cooldown short.
+//! cutting a cooldown short. Named networks have their own order: see [`LeaseTable::lowest_free`].
 //!
 //! A lease can lie outside the node's blocks, if it was adopted from the lease store or the kernel
 //! after the blocks were lost. It stays until it is released, and this node does not allocate its
@@ -18,6 +18,7 @@ use weft_proto::Family;
 use weft_proto::attachment::AttachmentKey;
 
 mod donate;
+mod named;
 mod pool;
 mod pools;
 

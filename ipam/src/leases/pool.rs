@@ -135,6 +135,13 @@ impl Pool {
         })
     }
 
+    /// Returns the lowest address in `first..=last`, whether or not it was used before.
+    pub(super) fn lowest_address(&self, family: Family, first: u128, last: u128) -> Option<u128> {
+        let freed = self.stamps.range((family, first)..=(family, last)).next();
+        let fresh = self.fresh.first_within(family, first, last);
+        fresh.into_iter().chain(freed.map(|(key, _)| key.1)).min()
+    }
+
     /// Returns `preferred` if it is free and `has_cooled`, or else the last such address to be allocated
     /// among the never-used or the freed ones.
     pub(super) fn spare_address(

@@ -85,6 +85,17 @@ impl Pools {
         (first <= last).then(|| pool.next_address(family, first, last))?
     }
 
+    /// Iterates over the free addresses in a part of a named network, lowest first.
+    pub(super) fn named_addresses(&self, part: Span) -> impl Iterator<Item = u128> + '_ {
+        let subnet = span_containing(&self.subnets, (part.family, part.start));
+        let (first, last) = subnet.map_or((1, 0), Span::container_range);
+        let last = last.min(part.last());
+        let from = move |first: u128| {
+            (first <= last).then(|| self.named.lowest_address(part.family, first, last))?
+        };
+        std::iter::successors(from(first.max(part.start)), move |at| from(at.checked_add(1)?))
+    }
+
     /// Returns the free addresses of the default pod network.
     pub(super) fn default_pool(&self) -> &Pool {
         &self.default

@@ -243,7 +243,7 @@ impl Ledger {
     pub fn unowned_in(&self, subnet: &IpNet, now_ms: u64) -> Option<IpAddr> {
         let subnet = Span::of(subnet);
         let hosts = match self.space.subnet_around(subnet) {
-            Some(_) => subnet.container_range(),
+            Some(network) => network.container_range(),
             None => subnet.host_range(),
         };
         let mut ranges = self.ranges.iter().map(Span::of).filter(|range| range.overlaps(subnet));

@@ -554,6 +554,16 @@ impl IpamService {
         state.table.spare_addresses(current, now_ms())
     }
 
+    /// See [`LeaseTable::lowest_free`].
+    pub fn lowest_free(
+        &self,
+        range: IpNet,
+        excluded: &[IpAddr],
+        use_single_blocks: bool,
+    ) -> Option<IpAddr> {
+        self.lock().table.lowest_free(range, excluded, use_single_blocks)
+    }
+
     /// Returns all leases.
     pub fn leases(&self) -> Vec<LeaseInfo> {
         self.lock().leases.values().cloned().collect()

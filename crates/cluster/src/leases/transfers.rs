@@ -1,6 +1,7 @@
 //! Donates addresses to nodes that have none left, and returns idle fragments to the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use weft_proto::wire::v1::{Donate, DonateReply, Failure};
 use super::{AllocationGate, IpamService, Leaving, LedgerClient, now_ms};
 use crate::leases::pending_transfers::{PendingTransfer, PendingTransfers};
 use futures_util::future::BoxFuture;
-use weft_host::lock;
+use weft_host::{lock, machine};
 use weft_mesh::net::Service;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -136,6 +137,29 @@ impl Donations {
         }
     }
 
+    /// Returns the idle parts of the block around a leased address to the ledger. The ledger grants whole
+    /// blocks, even for one address. The work continues if the caller is canceled.
+    pub async fn shrink_block(self: &Arc<Self>, address: IpAddr) {
+        let withheld = {
+            let table = &mut self.service.lock().table;
+            let parts = table.idle_parts_around(address).into_iter();
+            Vec::from_iter(parts.filter_map(|prefix| {
+                let guard = self.try_lock(prefix)?;
+                table.withhold(prefix).ok()?;
+                Some((PendingTransfer { prefix, to: self.service.me }, guard))
+            }))
+        };
+        let this = Arc::clone(self);
+        let work = machine::spawn(async move {
+            for (transfer, guard) in withheld {
+                if let Err(e) = this.persist_and_commit(transfer, guard).await {
+                    tracing::debug!(prefix = %transfer.prefix, "release still pending: {e}");
+                }
+            }
+        });
+        let _ = work.await;
+    }
+
     /// Selects an unused fragment of a block that can be returned to the ledger, and withholds it
     /// from allocation.
     fn withhold_surplus(&self, family: Family) -> Option<(PendingTransfer, TransferGuard)> {
@@ -191,6 +215,10 @@ impl Donations {
             if waiting > 0 && state.table.free_count(family) <= waiting as u64 {
                 return Ok(DonateReply::Nothing { why: PODS_WAITING_REASON.into() });
             }
+            if request.address.is_some_and(|it| state.table.withheld().any(|net| net.contains(&it)))
+            {
+                return Err("the address is being transferred right now; try again".into());
+            }
             let Some(prefix) = state.table.pick_donation(family, request.address) else {
                 return Ok(DonateReply::Nothing { why: NONE_FREE_REASON.into() });
             };
@@ -221,7 +249,7 @@ impl Donations {
         // The disk may be slow. If the requester disconnects in the meantime, the transfer is still
         // either persisted and completed later, or rolled back.
         let (pending, transfers) = (Arc::clone(&self.pending), Arc::clone(&self.transfers));
-        let written = weft_host::machine::blocking(move || {
+        let written = machine::blocking(move || {
             let written = pending.add(transfer).map_err(|e| e.to_string());
             if written.is_err() {
                 lock(&transfers).aborted.push(transfer);
@@ -275,7 +303,7 @@ impl Donations {
             drop(guard);
             Ok(())
         };
-        weft_host::machine::blocking(remove).await.map_err(|e| e.to_string())?
+        machine::blocking(remove).await.map_err(|e| e.to_string())?
     }
 
     /// Proposes the transfer or release, and removes it from the pending list once the ledger has
