@@ -25,6 +25,8 @@ pub struct PodAddresses {
     pub name: String,
     /// The UID under which the container runtime knows the pod.
     pub uid: String,
+    /// The creation time in RFC 3339 format, which sorts chronologically.
+    pub created: String,
     /// The node that the pod is bound to, or an empty string.
     pub node: String,
     /// The value of [`POD_IPS_ANNOTATION`], unless it is blank.
@@ -51,6 +53,7 @@ impl PodAddresses {
         Self {
             name: name.to_owned(),
             uid: uid.unwrap_or_default().to_owned(),
+            created: metadata["creationTimestamp"].as_str().unwrap_or_default().to_owned(),
             node: spec["nodeName"].as_str().unwrap_or_default().to_owned(),
             annotation: annotation.filter(|text| !text.is_empty()).map(str::to_owned),
             ordinal: suffix.and_then(|suffix| suffix.parse().ok()),

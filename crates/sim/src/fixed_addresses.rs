@@ -297,7 +297,7 @@ impl NetworkBackend for LedgerNetworks {
         &self,
         name: String,
         user: String,
-        JoinNetwork { subnets, isolation }: JoinNetwork,
+        JoinNetwork { subnets, isolation, .. }: JoinNetwork,
     ) -> BoxFuture<'_, Result<NetworkInfo, BackendError>> {
         Box::pin(async move {
             let (node, ledger) = (self.0, self.1.ledger());

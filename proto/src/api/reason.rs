@@ -113,6 +113,7 @@ reasons! {
         EgressPortsLow,
         EndpointsExcluded,
         Exhausted [KeepsOut],
+        FixedAddressIgnored,
         FixedAddressLost,
         FixedRangeUnavailable [SeenByAll],
         FlowHistoryFailed,

@@ -14,6 +14,7 @@ use weft_tests::stream::bulk_in;
 use weft_tests::{Result, wait_until};
 
 use crate::datapath::wait_paths_healthy;
+use crate::diagnose::wait_for_output;
 
 const POD_CIDRS: &str = "10.32.0.0/12,fd00:32::/48";
 const GRANTS: &str = "db=10.47.255.0/24,db=fd00:32:0:ffff::/120,other=10.47.254.0/24";
@@ -297,4 +298,46 @@ fn a_range_stays_reserved_until_its_grant_and_its_last_pod_are_gone() -> Result 
     wait_networks(&lab, &["web.10.47.255.0-24"])?;
     ensure!(wait_attached(&lab, ("web", "app"), 1, &uid)?.address == pod.address);
     wait_healthy(lab.cluster.nodes())
+}
+
+fn set_grants(lab: &mut PolicyLab, node: usize, grants: &str) -> Result {
+    let node = lab.cluster.node_mut(node);
+    node.spec_mut().env.push(("FIXED_ADDRESS_RANGES".into(), grants.into()));
+    node.restart().map(drop)
+}
+
+#[test]
+fn a_request_during_the_rollout_of_a_grant_waits_or_is_reported() -> Result {
+    let mut lab = start("")?;
+    let early = run(&lab, ("db", "early"), 1, "10.47.255.9")?;
+    set_grants(&mut lab, 1, "db=10.47.255.0/28")?;
+    let note = wait_condition(lab.cluster.node(1), &Reason::FixedAddressIgnored)?;
+    ensure!(note.message.contains("db/early (requests 10.47.255.9)"), "{note:?}");
+    wait_for_output(lab.cluster.node(2), "network ls", 0, &["10.47.255.0/28"])?;
+    let uid = create(&lab, ("db", "late"), 2, "10.47.255.10")?;
+    wait_refused(&lab, ("db", "late"), 2, &uid, "has not reached this node")?;
+    run(&lab, ("db", "ordinary"), 2, "")?;
+    set_grants(&mut lab, 2, "db=10.47.255.0/28")?;
+    ensure!(shown(&wait_attached(&lab, ("db", "late"), 2, &uid)?).contains("10.47.255.10"));
+    lab.detach("db", "early", &early)?;
+    wait_no_condition(lab.cluster.node(1), &Reason::FixedAddressIgnored).map(drop)
+}
+
+#[test]
+fn a_range_grows_while_it_is_in_use_and_one_of_two_requests_wins() -> Result {
+    let mut lab = start("db=10.47.255.0/28")?;
+    let running = run(&lab, ("db", "running"), 1, "10.47.255.10")?;
+    (1..=3).try_for_each(|node| set_grants(&mut lab, node, "db=10.47.255.0/24"))?;
+    for (name, address) in [("inside", "10.47.255.11"), ("outside", "10.47.255.200")] {
+        let pod = run(&lab, ("db", name), 2, address)?;
+        ensure!(shown(&pod).contains(address), "{pod:?}");
+        wait_transfer(&running, &pod)?;
+    }
+    wait_healthy(lab.cluster.nodes())?;
+
+    let older = create(&lab, ("db", "a"), 2, "10.47.255.77")?;
+    let younger = create(&lab, ("db", "b"), 3, "10.47.255.77")?;
+    wait_refused(&lab, ("db", "b"), 3, &younger, "requested by pod db/a")?;
+    ensure!(shown(&wait_attached(&lab, ("db", "a"), 2, &older)?).contains("10.47.255.77"));
+    wait_refused(&lab, ("db", "b"), 3, &younger, "in use by another pod on node n2")
 }

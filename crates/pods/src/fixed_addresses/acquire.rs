@@ -7,11 +7,12 @@ use weft_cluster::leases::BackendError;
 use weft_cluster::leases::transfers::NONE_FREE_REASON;
 use weft_cluster::ledger_client::propose;
 use weft_config::FixedRange;
+use weft_kube::pod_addresses::PodAddresses;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome};
 
 use super::FixedAddresses;
-use super::rules::{Acquisition, find_rival, plan_acquisition};
+use super::rules::{Acquisition, find_rival, plan_acquisition, reservations};
 use crate::claims::request_transfer;
 
 /// Maximum number of commands for one address. A rejection brings this node's ledger up to date, so
@@ -27,7 +28,9 @@ impl FixedAddresses {
         pod: &str,
         address: IpAddr,
     ) -> Result<(), BackendError> {
-        self.join(range).await.map_err(|error| match error {
+        let parts = reservations(&self.ledger_client.ledger(), std::slice::from_ref(range));
+        let part = parts.iter().find(|part| part.subnet.contains(&address));
+        self.join(part.unwrap_or(range)).await.map_err(|error| match error {
             BackendError::Conflict(why) => {
                 BackendError::Conflict(format!("the range {range} cannot be reserved: {why}"))
             }
@@ -42,7 +45,9 @@ impl FixedAddresses {
                     Acquisition::Renew(op) => op,
                     Acquisition::AskOwner(owner) => return self.ask_owner(owner, address).await,
                     Acquisition::Take { op, owner } => {
-                        self.require_no_rival(&range.namespace, pod, address, owner).await?;
+                        let is_unowned = matches!(op, Op::Claim { .. });
+                        self.require_no_rival(&range.namespace, pod, address, owner, is_unowned)
+                            .await?;
                         self.require_silent_kernel(owner, address).await?;
                         op
                     }
@@ -85,12 +90,18 @@ impl FixedAddresses {
         pod: &str,
         address: IpAddr,
         dead_owner: Option<NodeId>,
+        is_unowned: bool,
     ) -> Result<(), BackendError> {
         let pods = self.pods.pods(namespace).await.map_err(|why| {
             BackendError::NotReady(format!("cannot check whether another pod has {address}: {why}"))
         })?;
-        let Some(rival) = find_rival(&pods, pod, address) else { return Ok(()) };
-        let ledger = self.ledger_client.ledger();
+        let (ledger, view) = (self.ledger_client.ledger(), self.net.view());
+        // A member leases only addresses that it owns, and this one has no owner.
+        let is_unserved = |other: &PodAddresses| {
+            let is_running = |node| node == self.net.me() || view.is_alive(node);
+            is_unowned && ledger.node_by_name(&other.node).is_some_and(is_running)
+        };
+        let Some(rival) = find_rival(&pods, pod, address, is_unserved) else { return Ok(()) };
         let is_on_lost_node =
             ledger.node_by_name(&rival.node).is_none_or(|node| Some(node) == dead_owner);
         let hint = if is_on_lost_node {

@@ -9,10 +9,11 @@
 //! 3. A node that learns that an address has moved disconnects its own pod at once.
 //!
 //! `annotation` and `rules` are pure. `acquire` implements the first two rules, `fence` the third,
-//! and `reserve` keeps the ledger in line with the grants.
+//! `reserve` keeps the ledger in line with the grants, and `audit` reports the pods that started before them.
 
 mod acquire;
 mod annotation;
+mod audit;
 mod fence;
 mod reserve;
 mod rules;
@@ -91,7 +92,8 @@ pub struct FixedAddresses {
 
 impl FixedAddresses {
     /// Makes this node the owner of the addresses that an attachment's pod requests, and returns
-    /// those that are still to be leased. Reads nothing in a namespace without a grant.
+    /// those that are still to be leased. Reads nothing in a namespace to which no node
+    /// has granted a range.
     pub async fn prepare(
         &self,
         key: &AttachmentKey,
@@ -99,7 +101,10 @@ impl FixedAddresses {
         deadline: Instant,
     ) -> Result<Vec<IpAddr>, BackendError> {
         let pod = metadata.pod.as_deref().and_then(|pod| pod.split_once('/'));
-        let is_granted = |namespace| self.ranges.iter().any(|range| range.namespace == namespace);
+        let is_granted = |namespace| {
+            self.grants(namespace)
+                || rules::has_reservation(&self.ledger_client.ledger(), namespace)
+        };
         let Some((namespace, name)) = pod.filter(|(namespace, _)| is_granted(*namespace)) else {
             return Ok(Vec::new());
         };
@@ -126,6 +131,10 @@ impl FixedAddresses {
             before(deadline, "a quorum, the API server or the address's node", acquired).await?;
         }
         Ok(requests.into_iter().map(|(_, address)| address).collect())
+    }
+
+    fn grants(&self, namespace: &str) -> bool {
+        self.ranges.iter().any(|range| range.namespace == namespace)
     }
 
     /// Returns the Pod object of a local pod, unless it has been deleted or replaced.

@@ -18,7 +18,7 @@ use weft_proto::id::NodeId;
 use weft_proto::ledger::Isolation;
 
 use super::FixedAddresses;
-use super::rules::{granted_range, network_name, other_owner};
+use super::rules::{granted_range, network_name, other_owner, reservations};
 
 /// The user under which agents join the networks of the ranges.
 const USER: &str = "kubernetes";
@@ -59,8 +59,9 @@ impl FixedAddresses {
             let ledger = ledgers.borrow_and_update().clone();
             let mut is_done = true;
             if ledger.member(self.net.me()).is_some() && !self.ipam.is_leaving() {
-                is_done = self.leave_withdrawn(&ledger).await;
-                let failures = self.reserve_granted().await;
+                let parts = reservations(&ledger, &self.ranges);
+                is_done = self.leave_withdrawn(&ledger, &parts).await;
+                let failures = self.reserve(&parts).await;
                 let is_overdue = last_success.elapsed() > RESERVATION_GRACE_PERIOD;
                 conditions.set(Reason::FixedRangeUnavailable, describe(&failures, is_overdue));
                 is_done &= failures.is_empty() & self.reclaim_addresses().await;
@@ -78,15 +79,19 @@ impl FixedAddresses {
     /// Makes this node a user of a range's network, unless it is one.
     pub(super) async fn join(&self, range: &FixedRange) -> Result<(), BackendError> {
         let name = network_name(range);
-        let request = JoinNetwork { subnets: vec![range.subnet], isolation: Isolation::None };
+        let request = JoinNetwork {
+            subnets: vec![range.subnet],
+            isolation: Isolation::None,
+            choose_subnet: false,
+        };
         self.networks.join(name, USER.to_owned(), request).await.map(drop)
     }
 
     /// Reserves the ranges that have no user. One user is enough, so the other nodes join only when
     /// a pod needs it. Returns the ranges that could not be reserved.
-    async fn reserve_granted(&self) -> Vec<(&FixedRange, BackendError)> {
+    async fn reserve<'a>(&self, ranges: &'a [FixedRange]) -> Vec<(&'a FixedRange, BackendError)> {
         let mut failures = Vec::new();
-        for range in &self.ranges {
+        for range in ranges {
             let is_reserved = |network: &Network| {
                 !network.users.is_empty()
                     && network.subnets == [range.subnet]
@@ -102,11 +107,10 @@ impl FixedAddresses {
     }
 
     /// Returns false if a withdrawn range is still in use.
-    async fn leave_withdrawn(&self, ledger: &Ledger) -> bool {
+    async fn leave_withdrawn(&self, ledger: &Ledger, ranges: &[FixedRange]) -> bool {
         let mut is_done = true;
         for (name, network) in ledger.networks() {
-            if !is_responsible(network, self.net.me()) || !is_withdrawn(name, network, &self.ranges)
-            {
+            if !is_responsible(network, self.net.me()) || !is_withdrawn(name, network, ranges) {
                 continue;
             }
             // Check again in any case, because a network outlives its users while it is in use.

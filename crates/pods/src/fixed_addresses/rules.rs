@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use weft_config::FixedRange;
-use weft_ipam::ledger::Ledger;
+use weft_ipam::ledger::{Ledger, Network};
 use weft_kube::pod_addresses::PodAddresses;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Isolation, Op};
@@ -22,6 +22,40 @@ pub(super) fn network_name(range: &FixedRange) -> String {
     format!("{:.length$}.{subnet}", range.namespace)
 }
 
+/// Returns true if this network reserves a range for `namespace`.
+fn is_reservation_for(namespace: &str, name: &str, network: &Network) -> bool {
+    let range = |subnet| FixedRange { namespace: namespace.to_owned(), subnet };
+    network.isolation == Isolation::None
+        && matches!(network.subnets[..], [subnet] if network_name(&range(subnet)) == name)
+}
+
+/// Returns true if any node has reserved a range for `namespace`.
+pub(super) fn has_reservation(ledger: &Ledger, namespace: &str) -> bool {
+    ledger.networks().any(|(name, network)| is_reservation_for(namespace, name, network))
+}
+
+/// Returns the parts in which the granted ranges are reserved. A network cannot grow, so a range that has
+/// been widened keeps the reservations that are in use, and gets further ones around them.
+pub(super) fn reservations(ledger: &Ledger, granted: &[FixedRange]) -> Vec<FixedRange> {
+    let mut parts = Vec::new();
+    for FixedRange { namespace, subnet } in granted {
+        let own = ledger.networks().filter(|(name, it)| is_reservation_for(namespace, name, it));
+        let kept = own.flat_map(|(_, network)| &network.subnets).filter(|inner| {
+            let is_in_use = || ledger.blocks().any(|block| inner.contains(&block.prefix));
+            *inner != subnet && subnet.contains(*inner) && is_in_use()
+        });
+        let (kept, mut remaining) = (Vec::from_iter(kept), vec![*subnet]);
+        while let Some(part) = remaining.pop() {
+            if kept.iter().any(|inner| **inner != part && part.contains(*inner)) {
+                remaining.extend(part.subnets(part.prefix_len() + 1).into_iter().flatten());
+            } else {
+                parts.push(FixedRange { namespace: namespace.clone(), subnet: part });
+            }
+        }
+    }
+    parts
+}
+
 /// Returns the namespace's range that contains `address`. The error names only that namespace's
 /// ranges, because its tenant reads it.
 pub(super) fn granted_range<'a>(
@@ -32,6 +66,12 @@ pub(super) fn granted_range<'a>(
     let granted = || ranges.iter().filter(|range| range.namespace == namespace);
     granted().find(|range| range.subnet.contains(&address)).ok_or_else(|| {
         let subnets: Vec<String> = granted().map(|range| range.subnet.to_string()).collect();
+        if subnets.is_empty() {
+            return format!(
+                "FIXED_ADDRESS_RANGES on this node grants namespace {namespace} no range: the \
+                 rollout of that setting has not reached this node, or the range was withdrawn"
+            );
+        }
         format!(
             "{address} is outside the ranges that FIXED_ADDRESS_RANGES grants to namespace \
              {namespace}: {}",
@@ -99,15 +139,25 @@ pub(super) fn plan_acquisition(
 ///
 /// The kubelet reports addresses late, so a pod that only requests the address counts too. So does
 /// a terminating pod: Kubernetes keeps its object until the kubelet confirms that it has stopped.
+///
+/// A request does not count if `is_unserved` says that the pod's node cannot have granted it, and that pod is
+/// the younger one. Otherwise two pods that request an unused address would wait for each other.
 pub(super) fn find_rival<'a>(
     pods: &'a [PodAddresses],
     own_name: &str,
     address: IpAddr,
+    is_unserved: impl Fn(&PodAddresses) -> bool,
 ) -> Option<&'a PodAddresses> {
+    let own = pods.iter().find(|pod| pod.name == own_name);
     pods.iter().find(|pod| {
         let may_run = !pod.needs_no_address && !pod.node.is_empty();
+        let is_younger =
+            own.is_some_and(|own| (&own.created, &own.name) < (&pod.created, &pod.name));
         // Editing the annotation does not change the addresses of a running pod.
-        let is_requested = || requested_addresses(pod).is_ok_and(|own| own.contains(&address));
+        let is_requested = || {
+            requested_addresses(pod).is_ok_and(|own| own.contains(&address))
+                && !(is_younger && is_unserved(pod))
+        };
         pod.name != own_name && may_run && (pod.reported.contains(&address) || is_requested())
     })
 }
@@ -183,8 +233,9 @@ mod tests {
     #[test]
     fn a_pod_is_a_rival_until_it_has_finished_or_its_object_is_gone() {
         let old = PodAddresses { name: "old".into(), node: "a".into(), ..PodAddresses::default() };
-        let is_rival =
-            |pod: &PodAddresses| find_rival(std::slice::from_ref(pod), "new", address()).is_some();
+        let is_rival = |pod: &PodAddresses| {
+            find_rival(std::slice::from_ref(pod), "new", address(), |_| true).is_some()
+        };
         let annotation = Some("10.47.0.9,10.47.0.10".to_owned());
         let requesting = PodAddresses { annotation, ordinal: Some(1), ..old.clone() };
         let running = PodAddresses { reported: vec![address()], ..old.clone() };
@@ -193,6 +244,42 @@ mod tests {
         assert!(!is_rival(&PodAddresses { node: String::new(), ..requesting }));
         assert!(!is_rival(&PodAddresses { needs_no_address: true, ..running.clone() }));
         assert!(!is_rival(&PodAddresses { name: "new".into(), ..running }));
+    }
+
+    #[test]
+    fn of_two_waiting_pods_the_older_one_has_no_rival() {
+        let pod = |name: &str, created: &str| PodAddresses {
+            name: name.into(),
+            created: created.into(),
+            node: "a".into(),
+            annotation: Some(address().to_string()),
+            ..PodAddresses::default()
+        };
+        let pods = [pod("x", "2026-01-02T00:00:00Z"), pod("y", "2026-01-01T00:00:00Z")];
+        let waits =
+            |name, is_unserved| find_rival(&pods, name, address(), |_| is_unserved).is_some();
+        assert!(waits("x", true) && !waits("y", true));
+        assert!(waits("y", false), "the other pod may be running");
+    }
+
+    #[test]
+    fn a_widened_range_is_reserved_around_the_part_in_use() {
+        let (old, wide) = (range("db", "10.47.1.0/28"), [range("db", "10.47.1.0/26")]);
+        let reserve = Op::JoinNetwork {
+            node: A,
+            user: "kubernetes".to_owned(),
+            name: network_name(&old),
+            subnets: vec![old.subnet],
+            isolation: Isolation::None,
+        };
+        assert_eq!(reservations(&ledger_after(std::slice::from_ref(&reserve)), &wide), wide);
+        let claim = Op::Claim { node: A, address: "10.47.1.3".parse().unwrap() };
+        let ledger = ledger_after(&[reserve, claim]);
+        let parts = [range("db", "10.47.1.32/27"), range("db", "10.47.1.16/28"), old];
+        assert_eq!(reservations(&ledger, &wide), parts);
+        let foreign = [range("web", "10.47.1.0/26")];
+        assert_eq!(reservations(&ledger, &foreign), foreign);
+        assert!(has_reservation(&ledger, "db") && !has_reservation(&ledger, "web"));
     }
 
     #[test]
