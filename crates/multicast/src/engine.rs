@@ -18,6 +18,7 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::multicast::MulticastUpdate;
 
 use crate::core::Core;
+use crate::domain;
 use crate::kernel::Tables;
 use crate::plan::{LocalPod, Memberships, Peer, Planner};
 use crate::shared::Shared;
@@ -184,20 +185,20 @@ impl<'a> Engine<'a> {
 fn local_pods(shared: &Shared) -> Vec<LocalPod> {
     let ledger = shared.consensus.ledger();
     let to_pod = |lease: &LeaseInfo| {
-        // A multicast domain would connect an isolated network with other networks.
-        if lease.addresses.iter().any(|address| ledger.isolated_network_of(*address).is_some()) {
-            return None;
-        }
         let (namespace, name) = lease
             .pod
             .as_deref()
             .and_then(|it| it.split_once('/'))
             .unwrap_or(("", &lease.key.container_id));
-        shared.config.multicast.index_of(namespace).filter(|_| !lease.host_ifname.is_empty())?;
+        let network = lease.addresses.iter().find_map(|it| ledger.isolated_network_of(*it));
+        let namespace =
+            network.map_or(namespace.to_owned(), |(name, _)| domain::namespace_of_network(name));
+        domain::index_of(&shared.config.multicast, &namespace)
+            .filter(|_| !lease.host_ifname.is_empty())?;
         Some(LocalPod {
             veth: lease.host_ifname.clone(),
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
+            namespace,
+            name: lease.names.first().map_or(name, String::as_str).to_owned(),
             uid: lease.uid.clone(),
             addresses: lease.addresses.clone(),
         })

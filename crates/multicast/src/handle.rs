@@ -31,7 +31,7 @@ use weft_proto::wire::multicast::MulticastUpdate;
 use crate::plan::{GroupKey, LocalPod, Plan};
 use crate::rules::TABLE;
 use crate::shared::Shared;
-use crate::{engine, exchange};
+use crate::{domain, engine, exchange};
 
 /// Maximum number of pods or nodes that a condition names.
 const MAX_NAMED_ITEMS: usize = 3;
@@ -126,7 +126,11 @@ impl Multicast {
         );
         GroupStatus {
             address,
-            namespaces: self.0.config.multicast.name_of(domain),
+            namespaces: plan
+                .networks
+                .get(&domain)
+                .cloned()
+                .unwrap_or_else(|| self.0.config.multicast.name_of(domain)),
             local_members: plan
                 .forwarding
                 .get(&key)
@@ -218,11 +222,10 @@ async fn run(
         }
     };
     let problems = || {
-        let pods = lock(&shared.outputs)
-            .limited_pods
-            .clone()
-            .into_iter()
-            .filter(|(pod, _)| !pod.namespace.is_empty());
+        let pods =
+            lock(&shared.outputs).limited_pods.clone().into_iter().filter(|(pod, _)| {
+                !pod.namespace.is_empty() && !domain::is_network(&pod.namespace)
+            });
         Some(BTreeMap::from_iter(pods.map(|(pod, why)| {
             (pod, vec![limit_condition(Health::Degraded, format!("this pod {why}"))])
         })))

@@ -9,6 +9,7 @@
 //! `packets`, `membership`, `core`, `plan` and `rules` do no I/O.
 
 mod core;
+mod domain;
 mod engine;
 mod exchange;
 #[doc(hidden)]

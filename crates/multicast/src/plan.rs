@@ -8,6 +8,7 @@ use weft_config::MulticastDomains;
 use weft_proto::id::NodeId;
 use weft_proto::wire::multicast::MulticastAnnouncement;
 
+use crate::domain;
 use crate::membership::PodGroups;
 
 /// Limit for the groups of one namespace in the whole cluster. Each group has a chain on many nodes,
@@ -18,7 +19,7 @@ pub(crate) const MAX_GROUPS_PER_NAMESPACE: usize = 4096;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LocalPod {
     pub veth: String,
-    /// Empty outside Kubernetes.
+    /// Outside Kubernetes, this is empty or stands for an isolated network.
     pub namespace: String,
     pub name: String,
     pub uid: Option<String>,
@@ -76,6 +77,19 @@ pub(crate) struct Plan {
     pub relayed: Vec<(Vec<IpNet>, ForwardingTable)>,
     /// The veths of the local pods that miss groups because their namespace has too many.
     pub limited_veths: BTreeSet<String>,
+    /// The namespace of each domain that is an isolated network.
+    pub networks: BTreeMap<usize, String>,
+}
+
+impl Plan {
+    /// Returns the domain of a namespace. If two networks have the same index, only the first gets it.
+    fn assign_domain(&mut self, setting: &MulticastDomains, namespace: &str) -> Option<usize> {
+        let is_own = |index: &usize| {
+            !domain::is_network(namespace)
+                || self.networks.entry(*index).or_insert_with(|| namespace.to_owned()) == namespace
+        };
+        domain::index_of(setting, namespace).filter(is_own)
+    }
 }
 
 /// The groups that are within the limit, by namespace.
@@ -112,7 +126,7 @@ impl Planner<'_> {
         self.peers.iter().for_each(|(node, peer)| self.add_peer(*node, peer, &admitted, &mut plan));
         let mut local_domains = BTreeSet::new();
         for pod in self.pods {
-            let Some(domain) = self.domains.index_of(&pod.namespace) else { continue };
+            let Some(domain) = plan.assign_domain(self.domains, &pod.namespace) else { continue };
             local_domains.insert(domain);
             plan.senders.extend(pod.addresses.iter().map(|it| (*it, domain)));
             for (group, address) in self.groups_of(pod) {
@@ -165,7 +179,7 @@ impl Planner<'_> {
         plan: &mut Plan,
     ) {
         for (name, namespace) in &peer.announcement.namespaces {
-            let Some(domain) = self.domains.index_of(name) else { continue };
+            let Some(domain) = plan.assign_domain(self.domains, name) else { continue };
             plan.senders
                 .extend(namespace.pods.iter().filter(|it| peer.owns(it)).map(|it| (*it, domain)));
             let is_wanted =
