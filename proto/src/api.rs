@@ -115,6 +115,9 @@ pub struct Attachment {
     /// request, and leaves this empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subnets: Vec<IpNet>,
+    /// Whether the agent forwards multicast in that network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub multicast: bool,
 }
 
 /// One lease in the response to `GET /v1/attachments`, which lists all leases of this node.

@@ -63,6 +63,7 @@ fn plugin_requests_and_responses_are_frozen() {
         existing: false,
         sources: vec!["10.47.255.254".parse().unwrap()],
         subnets: Vec::new(),
+        multicast: false,
     };
     assert_frozen(
         &attachment,

@@ -136,7 +136,7 @@ pub(crate) async fn wire(
     wiring.conditions.set(Reason::CommentAsKey, comment_as_key(&components.keys));
 
     let donations = wiring.open_donations()?;
-    let pods = wiring.start_pods(components.feed, &token);
+    let pods = wiring.start_pods(components.feed, &token, donations.clone());
     let multicast = wiring.start_multicast()?;
     let overlay = wiring.start_overlay(components.address_tracker, &pods, multicast.clone());
     let optional = wiring.start_service_features(&overlay, multicast)?;

@@ -33,7 +33,12 @@ impl Wiring {
         Ok(Donations::new(self.ipam.clone(), self.ledger_client.clone(), pending))
     }
 
-    pub(super) fn start_pods(&mut self, feed: Option<Feed>, token: &Token) -> Pods {
+    pub(super) fn start_pods(
+        &mut self,
+        feed: Option<Feed>,
+        token: &Token,
+        donations: Arc<Donations>,
+    ) -> Pods {
         let liveness = self.liveness.clone();
         let inputs = PodsInputs {
             config: self.config.clone(),
@@ -46,6 +51,7 @@ impl Wiring {
             policy: self.policy.clone(),
             conditions: self.conditions.clone(),
             token: token.clone(),
+            donations,
             kubernetes: self.kube_and_events(),
             feed,
             desired_addresses: desired_addresses(&self.config, self.previous_cni.as_ref()),

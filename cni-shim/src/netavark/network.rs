@@ -73,6 +73,7 @@ impl Network {
         JoinNetwork {
             subnets: self.subnets().map(|subnet| subnet.subnet.trunc()).collect(),
             isolation: if self.internal { Isolation::Internal } else { Isolation::Isolated },
+            choose_subnet: false,
         }
     }
 

@@ -1,14 +1,15 @@
-//! `agent network`: lists, creates and removes named networks, and lists their containers' names.
+//! `agent network`: manages named networks and this node's access to them, and lists their containers' names.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use serde_json::json;
 use weft_commands::NetworkCmd;
 use weft_host::text::{join_first, sanitize};
 use weft_proto::api::dns::NameRecord;
-use weft_proto::api::{JoinNetwork, NetworkInfo};
+use weft_proto::api::named_networks::{HOST_USER, host_lease_id};
+use weft_proto::api::{JoinNetwork, LeaseInfo, NetworkInfo};
 use weft_proto::ledger::{Isolation, format_ranges};
 use weft_status::format_columns;
 
@@ -32,6 +33,8 @@ pub(crate) fn run(client: &Client, command: NetworkCmd) -> anyhow::Result<ExitCo
         NetworkCmd::Create { name, subnet, internal, output } => {
             create(client, &name, &subnet, internal, output.output)
         }
+        NetworkCmd::Expose { name, output } => expose(client, &name, output.output),
+        NetworkCmd::Hide { name, output } => hide(client, &name, output.output),
         NetworkCmd::Rm { name, output } => remove(client, &name, output.output),
     }
 }
@@ -43,7 +46,7 @@ fn fetch_networks(client: &Client) -> anyhow::Result<Vec<NetworkInfo>> {
 fn list_names(client: &Client, network: Option<&str>, output: Output) -> anyhow::Result<ExitCode> {
     let mut records: Vec<NameRecord> = client.get_json_with_token("/v1/names")?;
     if let Some(name) = network {
-        client.get_json_with_token::<NetworkInfo>(&format!("/v1/networks/{}", url_encode(name)))?;
+        fetch_network(client, name)?;
         records.retain(|record| record.network == name);
     }
     let mut rows = vec![["NETWORK", "ADDRESS", "NODE", "NAMES"].map(str::to_owned)];
@@ -76,12 +79,45 @@ fn create(
     let request = JoinNetwork {
         subnets: subnets.iter().map(parse).collect::<anyhow::Result<_>>()?,
         isolation: if is_internal { Isolation::Internal } else { Isolation::Isolated },
+        choose_subnet: false,
     };
-    let path = format!("/v1/networks/{}/users/{USER}", url_encode(name));
+    let path = user_path(name, USER);
     let response = client.send_with_token("PUT", &path, &serde_json::to_string(&request)?)?;
     let network: NetworkInfo = serde_json::from_str(&response)?;
     let text = format!("this node uses the network {name} ({})", format_ranges(&network.subnets));
     print_result(text, &json!(network), output)
+}
+
+fn fetch_network(client: &Client, name: &str) -> anyhow::Result<NetworkInfo> {
+    Ok(client.get_json_with_token(&format!("/v1/networks/{}", url_encode(name)))?)
+}
+
+fn user_path(name: &str, user: &str) -> String {
+    format!("/v1/networks/{}/users/{user}", url_encode(name))
+}
+
+fn expose(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCode> {
+    let NetworkInfo { subnets, isolation, .. } = fetch_network(client, name)?;
+    ensure!(
+        isolation != Isolation::None,
+        "every node already reaches the fixed addresses in {name}"
+    );
+    let request = serde_json::to_string(&JoinNetwork { subnets, isolation, choose_subnet: false })?;
+    client.send_with_token("PUT", &user_path(name, HOST_USER), &request)?;
+    let leases: Vec<LeaseInfo> = client.get_json_with_token("/v1/attachments")?;
+    let lease = leases.into_iter().find(|lease| lease.key.container_id == host_lease_id(name));
+    let addresses =
+        lease.context("the agent has leased no address: restart it, and try again")?.addresses;
+    let listed = Vec::from_iter(addresses.iter().map(ToString::to_string)).join(" and ");
+    let text = format!("this node has the address {listed} in the network {name}");
+    print_result(text, &json!({ "name": name, "addresses": addresses }), output)
+}
+
+fn hide(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCode> {
+    fetch_network(client, name)?;
+    client.send_with_token("DELETE", &user_path(name, HOST_USER), "")?;
+    let text = format!("this node has no address in the network {name}");
+    print_result(text, &json!({ "name": name, "addresses": [] }), output)
 }
 
 fn remove(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCode> {

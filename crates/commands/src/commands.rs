@@ -299,6 +299,20 @@ pub enum NetworkCmd {
         #[command(flatten)]
         output: OutputArg,
     },
+    /// Give this node an address in a network, so that it reaches the containers on all nodes
+    Expose {
+        /// Name of the network
+        name: String,
+        #[command(flatten)]
+        output: OutputArg,
+    },
+    /// Undo `network expose`
+    Hide {
+        /// Name of the network
+        name: String,
+        #[command(flatten)]
+        output: OutputArg,
+    },
     /// Stop using a network on this node, and delete it if no other node uses it
     Rm {
         /// Name of the network

@@ -13,7 +13,7 @@ mod reconcile;
 mod reporting;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -22,7 +22,6 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::poll::{PollFd, PollFlags};
-use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{MIN_MTU, MIN_MTU4};
 
@@ -533,7 +532,7 @@ impl Driver {
                 isolated: &intent.isolated,
                 host_ports: self.cache.has_port_chains,
                 node_addresses: own.as_deref(),
-                overlay: overlay_ipv4(&self.target.desired),
+                overlay: &Vec::from_iter(self.target.desired.addrs.iter().map(|(_, it)| it.addr())),
                 underlay: &underlay,
                 guard: &self.target.guard,
                 config: &self.config,
@@ -618,14 +617,6 @@ impl Driver {
             Some(WiredPod { host_ifname, ifindex: link.index, alias: link.alias? })
         };
         Ok(links.into_iter().filter_map(pod).collect())
-    }
-}
-
-/// Returns the node's IPv4 overlay address.
-fn overlay_ipv4(desired: &Desired) -> Option<Ipv4Addr> {
-    match desired.source(Family::V4)? {
-        IpAddr::V4(own) => Some(own),
-        IpAddr::V6(_) => None,
     }
 }
 

@@ -43,6 +43,8 @@ pub struct IsolatedSubnet {
     pub is_internal: bool,
     /// Whether this node may have containers in it.
     pub is_local: bool,
+    /// The address under which the containers know this node, if it is exposed to them.
+    pub host_address: Option<IpAddr>,
 }
 
 /// The routing part of the desired state ([`Intent`]): the pod CIDRs, which node owns which block
@@ -93,4 +95,7 @@ pub struct PodIntent {
     pub addresses: Vec<IpAddr>,
     /// The pod's host ports.
     pub port_mappings: Vec<PortMapping>,
+    /// Whether it may open connections only within its named network, because its engine gives the
+    /// container another interface for egress traffic.
+    pub is_confined: bool,
 }

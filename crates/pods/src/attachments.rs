@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use weft_api::backend::AttachmentBackend;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{BackendError, IpamService, LeaseMetadata};
-use weft_config::Config;
+use weft_config::{Config, MulticastDomains};
 use weft_dataplane::DataplaneHandle;
 use weft_dataplane::desired::source;
 use weft_health::Conditions;
@@ -117,6 +117,7 @@ impl Attachments {
             ranges,
             hairpin: true,
             existing,
+            multicast: !subnets.is_empty() && self.config.multicast == MulticastDomains::All,
             subnets,
         })
     }

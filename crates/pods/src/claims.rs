@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::transfers::Donations;
 use weft_cluster::leases::{
-    BackendError, ClaimFailed, IpamService, LeaseMetadata, LedgerClient, catch_up,
+    BackendError, ClaimFailed, IpamService, LeaseMetadata, LedgerClient, catch_up, now_ms,
 };
 use weft_health::why_not_joined;
 use weft_ipam::leases::ClaimError;
@@ -26,6 +27,7 @@ pub struct AddressClaims {
     pub(crate) consensus: ConsensusHandle,
     pub(crate) ipam: Arc<IpamService>,
     pub(crate) ledger_client: Arc<dyn LedgerClient>,
+    pub(crate) donations: Arc<Donations>,
 }
 
 impl AddressClaims {
@@ -111,6 +113,13 @@ impl AddressClaims {
             }
             Outcome::Rejected(refusal @ Rejection::OutOfRange { .. }) => {
                 return Err(BackendError::BadRequest(refusal.to_string()));
+            }
+            Outcome::Rejected(Rejection::Quarantined { until_ms, .. }) => {
+                let minutes = until_ms.saturating_sub(now_ms()).div_ceil(60_000);
+                return Err(BackendError::Conflict(format!(
+                    "{address} is in quarantine for {minutes} more min, because a node that was \
+                     removed may still use it"
+                )));
             }
             Outcome::Rejected(refusal) => return Err(BackendError::Conflict(refusal.to_string())),
             other => {

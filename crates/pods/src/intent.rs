@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weft_cluster::leases::http_key;
 use weft_dataplane::intent::{Intent, IsolatedSubnet, PodIntent, Routes};
 use weft_health::MAX_SETTLING_PERIOD;
 use weft_ipam::Ledger;
 use weft_proto::api::LeaseInfo;
+use weft_proto::api::named_networks::{DOCKER_LEASE_NETWORK, host_lease_id};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::Isolation;
@@ -24,6 +26,7 @@ pub(crate) fn pod(lease: &LeaseInfo) -> Option<PodIntent> {
         mac,
         addresses: lease.addresses.clone(),
         port_mappings: lease.port_mappings.clone(),
+        is_confined: lease.network.as_deref() == Some(DOCKER_LEASE_NETWORK) && lease.mac.is_some(),
     })
 }
 
@@ -54,7 +57,7 @@ pub(crate) fn isolated_subnets(
     leases: &BTreeMap<AttachmentKey, LeaseInfo>,
 ) -> Vec<IsolatedSubnet> {
     let mut isolated = Vec::new();
-    for (_, network) in
+    for (name, network) in
         ledger.networks().filter(|(_, network)| network.isolation != Isolation::None)
     {
         let mut addresses = leases.values().flat_map(|lease| &lease.addresses);
@@ -62,7 +65,12 @@ pub(crate) fn isolated_subnets(
             network.is_used_by(node) || addresses.any(|address| network.contains(*address));
         let is_internal = network.isolation == Isolation::Internal;
         let subnets = network.subnets.iter();
-        isolated.extend(subnets.map(|&subnet| IsolatedSubnet { subnet, is_internal, is_local }));
+        let host_lease = leases.get(&http_key(&host_lease_id(name)));
+        isolated.extend(subnets.map(|&subnet| {
+            let mut own = host_lease.into_iter().flat_map(|lease| lease.addresses.iter().copied());
+            let host_address = own.find(|address| subnet.contains(address));
+            IsolatedSubnet { subnet, is_internal, is_local, host_address }
+        }));
     }
     isolated
 }

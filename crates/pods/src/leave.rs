@@ -47,7 +47,8 @@ impl Leave {
         // Checks for leases and stops allocation atomically, so no lease can be added in between.
         self.ipam.stop_allocating(&own_key()).map_err(|pods| {
             BackendError::Conflict(format!(
-                "{pods} leases are still in use on this node; delete its pods first"
+                "{pods} leases are still in use on this node; delete its pods first, and undo any \
+                 `agent network expose`"
             ))
         })?;
         let prefixes = self.prepare_to_leave().inspect_err(|_| {

@@ -5,24 +5,29 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use weft_cluster::leases::transfers::NONE_FREE_REASON;
-use weft_cluster::leases::{BackendError, LeaseMetadata};
+use weft_cluster::leases::{BackendError, ClaimFailed, LeaseMetadata, now_ms};
 use weft_ipam::ledger::Network;
 use weft_proto::Family;
 use weft_proto::api::NetworkRequest;
-use weft_proto::api::named_networks::{MAX_NAMES_PER_ATTACHMENT, check_dns_name};
+use weft_proto::api::named_networks::{
+    MAX_EXCLUDED_ADDRESSES, MAX_NAMES_PER_ATTACHMENT, check_dns_name,
+};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::ledger::{Isolation, format_ranges};
 use weft_proto::names::{format_mac, parse_mac};
 
 use crate::claims::AddressClaims;
 
+/// How long a request waits for the release of a block's other addresses, which then continues without it.
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Where one address of an attachment comes from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum AddressSource {
     /// Any address of the default pod network.
     Default(Family),
-    /// Any address in the subnet of a named network.
-    Subnet(IpNet),
+    /// Any address in a part of a named network, except those in the list.
+    Range(IpNet, Vec<IpAddr>),
     /// A specific address in a named network.
     Requested(IpAddr),
 }
@@ -42,6 +47,15 @@ pub(crate) fn plan_addresses(
     }
     if network.isolation == Isolation::None && !request.names.is_empty() {
         return invalid(format!("`{name}` is a range of fixed addresses, which have no DNS names"));
+    }
+    let is_inside = |range: &IpNet| network.subnets.iter().any(|subnet| subnet.contains(range));
+    if let Some(range) = request.range.filter(|range| !is_inside(range)) {
+        return invalid(format!("the range {range} is not in the network `{name}` ({subnets})"));
+    }
+    if request.excluded.len() > MAX_EXCLUDED_ADDRESSES {
+        return invalid(format!(
+            "a request may exclude at most {MAX_EXCLUDED_ADDRESSES} addresses"
+        ));
     }
     for address in &request.addresses {
         if !network.contains(*address) {
@@ -72,7 +86,10 @@ pub(crate) fn plan_addresses(
             None if network.isolation == Isolation::None => {
                 return invalid(format!("the addresses in {subnet} are assigned only on request"));
             }
-            None => sources.push(AddressSource::Subnet(*subnet)),
+            None => {
+                let range = request.range.filter(|range| subnet.contains(range)).unwrap_or(*subnet);
+                sources.push(AddressSource::Range(range.trunc(), request.excluded.clone()));
+            }
         }
     }
     if sources.is_empty() {
@@ -119,23 +136,59 @@ impl AddressClaims {
         metadata: &LeaseMetadata,
         timeout: Duration,
     ) -> Result<IpAddr, BackendError> {
-        let allocate = |family, within, timeout| async move {
-            let (address, _) = self.ipam.allocate(key, family, within, metadata, timeout).await?;
-            Ok(address)
-        };
         match source {
-            AddressSource::Default(family) => allocate(family, None, timeout).await,
-            AddressSource::Subnet(subnet) => {
+            AddressSource::Default(family) => {
+                let (address, _) = self.ipam.allocate(key, family, None, metadata, timeout).await?;
+                Ok(address)
+            }
+            AddressSource::Range(range, excluded) => {
                 let from_own_blocks =
-                    || allocate(Family::of_net(&subnet), Some(subnet), Duration::ZERO);
-                self.acquire_until_allocated(subnet, timeout, from_own_blocks).await
+                    || async { self.lease_lowest(range, &excluded, key, metadata) };
+                self.acquire_until_allocated(range, timeout, from_own_blocks).await
             }
             AddressSource::Requested(address) => {
                 let _ = tokio::time::timeout(timeout, self.ipam.wait_admitted()).await;
+                let was_unowned = self.ledger_client.ledger().owner_of(address).is_none();
                 let result = self.lease_specific(key, address, metadata, timeout).await;
-                result.map(|()| address).map_err(|error| self.explain_duplicate(address, error))
+                result.map_err(|error| self.explain_duplicate(address, error))?;
+                if was_unowned {
+                    // Its neighbors would otherwise go to this node's next containers, although they are
+                    // likely to be requested too.
+                    let _ =
+                        tokio::time::timeout(SHRINK_TIMEOUT, self.donations.shrink_block(address))
+                            .await;
+                }
+                Ok(address)
             }
         }
+    }
+
+    /// Leases the lowest free address of `range` from this node's blocks, unless the attachment has one of
+    /// that family.
+    fn lease_lowest(
+        &self,
+        range: IpNet,
+        excluded: &[IpAddr],
+        key: &AttachmentKey,
+        metadata: &LeaseMetadata,
+    ) -> Result<IpAddr, BackendError> {
+        let is_same_family = |address: &IpAddr| Family::of(*address) == Family::of_net(&range);
+        if let Some(held) = self.ipam.addresses(key).into_iter().find(is_same_family) {
+            return Ok(held);
+        }
+        let can_claim_block = || {
+            self.consensus.status().quorum
+                && self.ledger_client.ledger().unowned_in(&range, now_ms()).is_some()
+        };
+        let lowest = |use_single_blocks| self.ipam.lowest_free(range, excluded, use_single_blocks);
+        let address = lowest(false).or_else(|| lowest(true).filter(|_| !can_claim_block()));
+        let address = address.ok_or_else(|| {
+            BackendError::NotReady(format!("none is free in {range} on this node"))
+        })?;
+        self.ipam.claim(key, address, metadata).map(|()| address).map_err(|error| match error {
+            ClaimFailed::Service(error) => error,
+            ClaimFailed::Claim(error) => BackendError::NotReady(format!("{address}: {error}")),
+        })
     }
 
     /// Rewords the error for an address that another container holds. The original texts are those
@@ -183,8 +236,8 @@ mod tests {
     fn each_family_gets_its_requested_address_or_any() {
         let subnets = network(Isolation::Isolated).subnets;
         let requested = AddressSource::Requested("10.46.0.9".parse().unwrap());
-        let any_ipv6 = AddressSource::Subnet(subnets[1]);
-        assert_eq!(plan(None, &["10.46.0.9"], &[]).unwrap(), [requested, any_ipv6]);
+        let any_ipv6 = AddressSource::Range(subnets[1], Vec::new());
+        assert_eq!(plan(None, &["10.46.0.9"], &[]).unwrap(), [requested, any_ipv6.clone()]);
         assert_eq!(plan(Some(Family::V6), &[], &["10.46.0.9"]).unwrap(), [any_ipv6]);
     }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use weft_cluster::consensus::ConsensusHandle;
-use weft_cluster::leases::{IpamService, next_change, own_key};
+use weft_cluster::leases::{BackendError, IpamService, next_change, own_key};
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
 use weft_dataplane::intent::{Intent, IsolatedSubnet, Routes};
@@ -14,6 +14,8 @@ use weft_host::lock;
 use weft_policy::engine::EngineHandle;
 use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
+use weft_proto::api::named_networks::HOST_LEASE_PREFIX;
+use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::Isolation;
 
@@ -92,6 +94,15 @@ impl IntentPublisher {
         true
     }
 
+    /// Publishes the full desired state, and waits until the kernel has it.
+    pub(crate) async fn apply_intent(&self) -> Result<(), BackendError> {
+        if !self.publish_intent() {
+            let why = "the data plane is not initialized yet; try again";
+            return Err(BackendError::NotReady(why.to_owned()));
+        }
+        self.dataplane.wait_applied().await.map_err(|e| BackendError::Internal(e.to_string()))
+    }
+
     /// Publishes to the data plane only the leases that changed, unless another caller already has.
     /// This keeps the cost of a CNI ADD independent of the number of pods and peers.
     pub(crate) fn publish_leases(&self) -> bool {
@@ -106,7 +117,10 @@ impl IntentPublisher {
         let (generation, changed) = self.ipam.take_changes();
         state.published = Some(generation);
         let mut leases = changed.iter().filter_map(|(_, lease)| lease.as_ref());
-        if changed.iter().any(|(key, _)| *key == own_key())
+        let is_of_node = |key: &AttachmentKey| {
+            *key == own_key() || key.container_id.starts_with(HOST_LEASE_PREFIX)
+        };
+        if changed.iter().any(|(key, _)| is_of_node(key))
             || leases.any(|lease| self.lacks_isolation(lease, &state.isolated))
         {
             // These changes affect more of the intent than just the pods.
@@ -128,7 +142,9 @@ impl IntentPublisher {
         networks.any(|(_, network)| {
             let is_internal = network.isolation == Isolation::Internal;
             let is_published = |&subnet| {
-                published.contains(&IsolatedSubnet { subnet, is_internal, is_local: true })
+                published
+                    .iter()
+                    .any(|it| it.subnet == subnet && it.is_internal == is_internal && it.is_local)
             };
             !network.subnets.iter().all(is_published)
         })

@@ -8,6 +8,7 @@ use std::time::Instant;
 use weft_api::Token;
 use weft_api::backend::{AddressBackend, AttachmentBackend};
 use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::transfers::Donations;
 use weft_cluster::leases::{IpamService, LedgerClient};
 use weft_cluster::state_dir::format::raise_format_for_networks;
 use weft_config::Config;
@@ -48,6 +49,8 @@ pub struct PodsInputs {
     pub ipam: Arc<IpamService>,
     /// Proposes changes to the ledger.
     pub ledger_client: Arc<dyn LedgerClient>,
+    /// Returns addresses to the ledger.
+    pub donations: Arc<Donations>,
     /// Programs and reads this node's kernel.
     pub dataplane: DataplaneHandle,
     /// The network policy engine, if this node enforces policy.
@@ -120,6 +123,7 @@ impl Pods {
             consensus: consensus.clone(),
             ipam: ipam.clone(),
             ledger_client: ledger_client.clone(),
+            donations: inputs.donations,
         });
         let leave = Arc::new(Leave {
             config: config.clone(),
@@ -180,7 +184,8 @@ impl Pods {
             claims: claims.clone(),
             publisher: publisher.clone(),
         });
-        let networks = Arc::new(Networks::new(&config, claims.clone()));
+        let networks = Arc::new(Networks::new(&config, claims.clone(), publisher.clone()));
+        tasks.add(networks.clone().restore_host_addresses());
         tasks.add(raise_format_for_networks(config.state_dir.clone(), consensus.subscribe()));
 
         let fence_publisher = publisher.clone();
@@ -202,6 +207,7 @@ impl Pods {
             })
         });
         if let Some(fixed) = fixed_addresses.clone() {
+            tasks.add(fixed.clone().audit(conditions.clone()));
             tasks.add(fixed.run(consensus.clone(), conditions.clone()));
         }
 

@@ -1,5 +1,6 @@
 //! The DNS names of containers, as the agent serves them to the resolver.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -68,4 +69,17 @@ pub struct ResolverEndpoint {
     pub network: String,
     /// The DNS servers in the container's `resolv.conf`.
     pub servers: Vec<IpAddr>,
+    /// The names that only this container sees.
+    #[serde(default)]
+    pub view: NameView,
+}
+
+/// What a container's engine adds to the names of a network, for this container alone.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NameView {
+    /// The engine's own name for the network, which also qualifies names.
+    pub domain: Option<String>,
+    /// Maps the alias of each link to the name that it stands for, both in lowercase.
+    pub links: BTreeMap<String, String>,
 }

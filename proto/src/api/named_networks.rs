@@ -11,8 +11,21 @@ pub use crate::ledger::Isolation;
 /// Maximum number of DNS names of one attachment.
 pub const MAX_NAMES_PER_ATTACHMENT: usize = 16;
 
+/// Maximum number of [`NetworkRequest::excluded`] addresses.
+pub const MAX_EXCLUDED_ADDRESSES: usize = 256;
+
 /// [`AttachRequest::network`](super::AttachRequest::network) of the leases of Docker's containers.
 pub const DOCKER_LEASE_NETWORK: &str = "docker";
+
+/// The user that gives the node itself an address in a network. Its lease has the ID of [`host_lease_id`].
+pub const HOST_USER: &str = "host";
+/// The prefix of [`host_lease_id`].
+pub const HOST_LEASE_PREFIX: &str = "weft:host:";
+
+/// Returns the container ID of the lease with the node's own addresses in a network.
+pub fn host_lease_id(network: &str) -> String {
+    format!("{HOST_LEASE_PREFIX}{network}")
+}
 
 /// Maximum length of a DNS name without the trailing dot (RFC 1035).
 const MAX_DNS_NAME_LEN: usize = 253;
@@ -40,11 +53,15 @@ pub fn check_dns_name(name: &str) -> Result<(), String> {
 /// A user is whatever must keep the network alive, such as `podman` or `docker-ID`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinNetwork {
-    /// At most one subnet per family. If this is empty, the network must exist.
+    /// At most one subnet per family. If this is empty, the network must exist, unless
+    /// `choose_subnet` is set.
     #[serde(default)]
     pub subnets: Vec<IpNet>,
     /// Which traffic may enter and leave the network.
     pub isolation: Isolation,
+    /// Whether a new network without `subnets` gets a free one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub choose_subnet: bool,
 }
 
 /// One network in the responses under `/v1/networks`.
@@ -83,6 +100,12 @@ pub struct NetworkRequest {
     /// Specific addresses, at most one per family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
+    /// The part of the subnet from which the agent chooses an address, as with Docker's `--ip-range`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub range: Option<IpNet>,
+    /// Addresses that the agent must not choose.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub excluded: Vec<IpAddr>,
     /// MAC address of the container's interface. The default is derived from its first address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,

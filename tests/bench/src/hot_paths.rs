@@ -115,6 +115,7 @@ fn plan_no_changes(count: u32) -> Result<()> {
             mac: pod_mac(address),
             addresses: vec![address],
             port_mappings: Vec::new(),
+            is_confined: false,
         };
         (key, pod)
     };

@@ -128,6 +128,7 @@ impl AttachmentBackend for FakeBackend {
                 hairpin: true,
                 existing: false,
                 sources: vec![],
+                multicast: false,
                 subnets: Vec::new(),
             })
         })

@@ -243,6 +243,7 @@ mod tests {
             mac: pod_mac(*first),
             addresses: addresses.clone(),
             port_mappings: ports.iter().map(|port| mapping(*port)).collect(),
+            is_confined: false,
         });
         (key, pod)
     }

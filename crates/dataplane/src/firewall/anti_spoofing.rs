@@ -53,6 +53,7 @@ mod tests {
             mac: pod_mac(addresses[0]),
             addresses: addresses.to_vec(),
             port_mappings: Vec::new(),
+            is_confined: false,
         };
         let all: Vec<ElementKey> = elements(&pod).collect();
         let sets: Vec<&str> = all.iter().map(|(set, _)| *set).collect();

@@ -1,19 +1,27 @@
 //! Isolates named networks from each other and from the default pod network.
 //!
 //! An address identifies its network, because anti-spoofing has verified it on the sender's node.
-//! So the rules depend only on the subnets, and not on the containers in them.
+//! So the rules depend only on the subnets. A set lists the veths of Docker's containers, whose egress
+//! traffic must use `docker_gwbridge`.
+
+use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_netlink::codec::ifname;
 use weft_netlink::uapi::{NF_DROP, NFT_RETURN};
-use weft_nftables::expr::Rule;
+use weft_nftables::expr::{REG, Rule};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP};
 
-use super::spec::AddRule;
-use crate::intent::IsolatedSubnet;
+use super::egress::FIRST_UNPRIVILEGED_PORT;
+use super::spec::{AddRule, ElementKey};
+use crate::desired::source;
+use crate::intent::{IsolatedSubnet, PodIntent};
 
 const CHAIN: &str = "isolation";
 const FOREIGN_SOURCE_CHAIN: &str = "isolation-source";
+/// The host-side veths of the attachments that may not leave their network.
+const CONFINED_SET: &str = "confined";
 /// The bridge on which Docker gives its containers a second interface, with their default route.
 const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
@@ -58,7 +66,32 @@ pub(crate) fn add_rules(
         {
             add_rule(leaving(subnet).destination(*range), NF_DROP);
         }
+        // Docker's firewall applies only to its own bridge. And without ARP, a container that routes
+        // through another container, such as a VPN, sends those packets to the host instead.
+        add_rule(leaving(subnet).load_iif(REG).lookup(CONFINED_SET, REG, None), NF_DROP);
     }
+}
+
+/// Connects the node with the networks to which it is exposed. NAT stands in for an interface: the containers
+/// see the node's address in their subnet, and its sockets see one of its `overlay` addresses.
+pub(crate) fn add_host_rules(
+    isolated: &[IsolatedSubnet],
+    overlay: &[IpAddr],
+    add: &mut AddRule<'_>,
+) {
+    for &IsolatedSubnet { subnet, host_address, .. } in isolated {
+        let Some(address) = host_address else { continue };
+        let Some(own) = source(overlay.iter().copied(), Family::of(address)) else { continue };
+        let to_host = of_family(&subnet).destination(address.into()).source(subnet);
+        add("prerouting", to_host.iif_prefix(BRIDGE).dnat_to(own));
+        let from_host = of_family(&subnet).destination(subnet).source_local();
+        add("marked", from_host.snat_to_ports(address, FIRST_UNPRIVILEGED_PORT, u16::MAX));
+    }
+}
+
+/// Returns the set element that confines an attachment to its network, if it needs one.
+pub(crate) fn element(pod: &PodIntent) -> Option<ElementKey> {
+    pod.is_confined.then(|| (CONFINED_SET, ifname(&pod.host_ifname).to_vec()))
 }
 
 fn of_family(subnet: &IpNet) -> Rule {

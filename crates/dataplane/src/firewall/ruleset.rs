@@ -16,7 +16,7 @@ use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 use super::egress_guard::GuardRules;
 use super::spec::{AddRule, ElementKey, Elements, Ruleset, SETS, net};
 use crate::DataplaneConfig;
-use crate::desired::condition;
+use crate::desired::{condition, source};
 use crate::firewall::{
     anti_spoofing, canary, egress, fast_path, first_packet, isolation, port_reuse, relay, traffic,
 };
@@ -38,7 +38,7 @@ const STAGES: [Stage; 6] = [
 ];
 /// The chains that base chains jump to. Some of them can be empty.
 const REGULAR_CHAINS: [&str; 4] = ["clamp", "relayed", "reentering", "outside"];
-/// These exist only while host ports are in use, because every packet traverses all base chains of
+/// These exist only while host ports are in use or the node is exposed to a network, because every packet traverses all base chains of
 /// its hook.
 const HOST_PORT_STAGES: [Stage; 2] = [Stage::HostPortPrerouting, Stage::HostPortOutput];
 
@@ -54,8 +54,8 @@ pub(crate) struct RulesetParams<'a> {
     /// The node's addresses, if not every local address is one of them. `None` means all local
     /// addresses.
     pub node_addresses: Option<&'a [IpNet]>,
-    /// The node's IPv4 overlay address.
-    pub overlay: Option<Ipv4Addr>,
+    /// The node's overlay addresses.
+    pub overlay: &'a [IpAddr],
     /// The node's underlay addresses, which are the destinations of incoming tunnel packets.
     pub underlay: &'a [IpAddr],
     /// The egress connections that the load balancer wants dropped.
@@ -79,7 +79,7 @@ impl RulesetParams<'_> {
 /// numbers, then interface names (see `expr.rs` for why).
 pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
     let mut stages = Vec::from(STAGES);
-    if params.host_ports {
+    if params.host_ports || params.isolated.iter().any(|it| it.host_address.is_some()) {
         stages.extend(HOST_PORT_STAGES);
     }
     if params.config.fast_path_scope.first_packet {
@@ -108,6 +108,10 @@ pub(crate) fn build_ruleset(params: RulesetParams<'_>) -> Ruleset {
 
 fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     let RulesetParams { ranges, host_ports, .. } = params;
+    let overlay = match source(params.overlay.iter().copied(), Family::V4) {
+        Some(IpAddr::V4(address)) => Some(address),
+        _ => None,
+    };
     notrack_tunnels(params, add);
     anti_spoofing::add_rules(add);
     if params.config.canary {
@@ -139,10 +143,11 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
         port_reuse::add_queue_rules(queue, add);
     }
     if host_ports {
-        add_host_port_rules(params.node_addresses, params.overlay, add);
+        add_host_port_rules(params.node_addresses, overlay, add);
     }
     params.guard.add_rules(&[ranges, &params.config.no_masquerade_cidrs].concat(), add);
-    snat_kube_proxy_marked(params.overlay, add);
+    isolation::add_host_rules(params.isolated, params.overlay, add);
+    snat_kube_proxy_marked(overlay, add);
     egress::masquerade(ranges, params.tunnel_ports().collect(), params.config, add);
     egress::masquerade_into_tunnel(ranges, add);
 }
@@ -395,7 +400,7 @@ fn port_conflict(intent: &Intent, loser: &AttachmentKey, held: HostPort) -> Cond
     )
 }
 
-/// Returns one pod's nftables set elements: anti-spoofing, then hairpin, then host ports.
+/// Returns one pod's nftables set elements: anti-spoofing, then isolation, then hairpin, then host ports.
 pub(crate) fn pod_elements(pod: &PodIntent) -> impl Iterator<Item = (ElementKey, Vec<u8>)> + '_ {
     let with_ports = pod.addresses.iter().filter(|_| !pod.port_mappings.is_empty());
     let hairpins = with_ports.map(|address| {
@@ -403,6 +408,7 @@ pub(crate) fn pod_elements(pod: &PodIntent) -> impl Iterator<Item = (ElementKey,
         (set, octets(*address).repeat(2))
     });
     anti_spoofing::elements(pod)
+        .chain(isolation::element(pod))
         .chain(hairpins)
         .map(|key| (key, Vec::new()))
         .chain(port_elements(pod))

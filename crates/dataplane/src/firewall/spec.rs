@@ -85,6 +85,7 @@ const TYPE_IFNAME: u32 = 41;
 pub(crate) const SETS: &[SetSpec] = &[
     set("senders4", concat(&[TYPE_IFNAME, IPV4]), &[16, 4]),
     set("senders6", concat(&[TYPE_IFNAME, IPV6]), &[16, 16]),
+    set("confined", TYPE_IFNAME, &[16]),
     set("hairpin4", concat(&[IPV4, IPV4]), &[4, 4]),
     set("hairpin6", concat(&[IPV6, IPV6]), &[16, 16]),
     map("ports4", concat(&[PROTO, PORT]), &[4, 4], concat(&[IPV4, PORT]), 8),

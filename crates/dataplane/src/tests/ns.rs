@@ -43,6 +43,7 @@ pub(crate) fn pod(id: &str, address: &str) -> (AttachmentKey, PodIntent) {
         mac: pod_mac(address),
         addresses: vec![address],
         port_mappings: Vec::new(),
+        is_confined: false,
     };
     (AttachmentKey { container_id: id.to_owned(), ifname: "eth0".to_owned() }, pod)
 }

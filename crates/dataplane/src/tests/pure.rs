@@ -76,6 +76,7 @@ prop_compose! {
                     mac: pod_mac(overlay(n)),
                     addresses: vec![overlay(n)],
                     port_mappings: Vec::new(),
+                    is_confined: false,
                 })).collect(),
             defer_removals: false,isolated: Vec::new()}
     }

@@ -1,10 +1,12 @@
 //! This node's use of named networks: joining them, leaving them and listing them.
 
+mod host_access;
 mod pending_leaves;
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use ipnet::IpNet;
 use tokio::sync::{RwLock, RwLockReadGuard};
 use weft_api::backend::NetworkBackend;
 use weft_cluster::leases::BackendError;
@@ -14,32 +16,40 @@ use weft_host::text::join_first;
 use weft_ipam::ledger::{Ledger, Network, check_network_name};
 use weft_mesh::net::{MeshView, PeerNet};
 use weft_proto::Family;
+use weft_proto::api::named_networks::HOST_USER;
 use weft_proto::api::{JoinNetwork, NetworkInfo, NetworkUser};
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome, Rejection};
 use weft_proto::names::ADD_TIMEOUT;
 
 use crate::claims::AddressClaims;
+use crate::publisher::IntentPublisher;
+use host_access::host_key;
 use pending_leaves::PendingLeaves;
 
 /// Maximum number of nodes or containers that an error lists.
 const MAX_LISTED: usize = 5;
-/// The sizes of the subnets that errors suggest, in host bits and in order of preference.
+/// The sizes of the subnets that the agent chooses or suggests, in host bits and in order of preference.
 const SUGGESTED_HOST_BITS: [u8; 3] = [8, 6, 4];
 
 /// Registers and unregisters this node's users of named networks.
 pub struct Networks {
     claims: Arc<AddressClaims>,
+    publisher: Arc<IntentPublisher>,
     pending_leaves: PendingLeaves,
     /// Held for writing while this node leaves a network, and for reading while it allocates in one.
     leaving: RwLock<()>,
 }
 
 impl Networks {
-    pub(crate) fn new(config: &Config, claims: Arc<AddressClaims>) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        claims: Arc<AddressClaims>,
+        publisher: Arc<IntentPublisher>,
+    ) -> Self {
         let pending_leaves =
             PendingLeaves::load(&config.state_dir, claims.me, claims.ledger_client.clone());
-        Self { claims, pending_leaves, leaving: RwLock::default() }
+        Self { claims, publisher, pending_leaves, leaving: RwLock::default() }
     }
 
     /// Registers a user on this node, and creates the network if it does not exist. Needs a quorum
@@ -57,12 +67,14 @@ impl Networks {
         let subnets = match existing {
             _ if !request.subnets.is_empty() => request.subnets,
             Some(network) => network.subnets.clone(),
+            None if request.choose_subnet => vec![choose_subnet(&ledger)?],
             None => {
                 let hint = suggest_subnets(&ledger, &Family::ALL);
                 let why = format!("the network `{name}` does not exist yet, so it needs a subnet");
                 return Err(BackendError::NotFound(format!("{why}{hint}")));
             }
         };
+        let is_chosen = request.choose_subnet && existing.is_none();
         let families: Vec<Family> = subnets.iter().map(Family::of_net).collect();
         let check = |outcome: Outcome| match outcome {
             Outcome::Rejected(Rejection::Bad(why)) => Err(BackendError::BadRequest(why)),
@@ -79,8 +91,17 @@ impl Networks {
         check(ledger.preview(&op).unwrap_or_else(Outcome::Rejected))?;
         if !existing.is_some_and(|network| network.users_on(node).any(|known| known == user)) {
             check_member_versions(&ledger, &self.claims.mesh.view(), node)?;
-            check(propose_for_operator(&*self.claims.ledger_client, op).await?)?;
+            match check(propose_for_operator(&*self.claims.ledger_client, op).await?) {
+                // Another node has just taken the subnet or the name. The next attempt sees that.
+                Err(BackendError::Conflict(why)) if is_chosen => {
+                    return Err(BackendError::NotReady(why));
+                }
+                result => result?,
+            }
             tracing::info!(network = name, user, "joined a network");
+        }
+        if user == HOST_USER {
+            self.expose(name).await?;
         }
         let ledger = self.claims.ledger_client.ledger();
         let network = ledger.network(name).ok_or_else(|| not_used_error(name))?;
@@ -92,31 +113,56 @@ impl Networks {
     async fn leave(&self, name: &str, user: Option<&str>) -> Result<(), BackendError> {
         self.claims.wait_until_joined(ADD_TIMEOUT).await?;
         self.pending_leaves.commit(name).await?;
+        let hides_node = user.is_none_or(|user| user == HOST_USER);
+        if !self.needs_leave(name, user)? {
+            // A node that was removed from the cluster has lost its users, but not its leases.
+            return if hides_node { self.hide(name).await } else { Ok(()) };
+        }
+        // Without a quorum, the command would stay pending, and block the network on this node meanwhile.
+        self.pending_leaves.require_quorum(name).await?;
         // The lock is not held while a command waits for a quorum, so other networks keep working.
         let guard = self.leaving.write().await;
-        let (ledger, node) = (self.claims.ledger_client.ledger(), self.claims.me);
-        let Some(network) = ledger.network(name) else { return Ok(()) };
-        let is_selected = |known: &str| user.is_none_or(|user| user == known);
-        if user.is_some() && !network.users_on(node).any(is_selected) {
+        if !self.needs_leave(name, user)? {
             return Ok(());
         }
-        if network.users_on(node).all(is_selected) {
-            self.check_no_containers(name, network)?;
-        }
-        let op = Op::LeaveNetwork { node, user: user.map(str::to_owned), name: name.to_owned() };
+        let (node, network) = (self.claims.me, name.to_owned());
+        let op = Op::LeaveNetwork { node, user: user.map(str::to_owned), name: network };
         self.pending_leaves.record(name, op)?;
+        if hides_node {
+            // The command may free the block of this lease.
+            self.claims.ipam.release(&host_key(name))?;
+        }
         drop(guard);
         if let Outcome::Rejected(rejection) = self.pending_leaves.commit(name).await? {
             return Err(BackendError::Conflict(rejection.to_string()));
+        }
+        // `restore_host_addresses` may have leased the address again while the user still existed.
+        if hides_node {
+            self.hide(name).await?;
         }
         self.claims.ipam.sync_with_ledger(&self.claims.ledger_client.ledger());
         tracing::info!(network = name, user, "left a network");
         Ok(())
     }
 
+    /// Returns false if the network or the user does not exist. Fails if containers still need the user.
+    fn needs_leave(&self, name: &str, user: Option<&str>) -> Result<bool, BackendError> {
+        let (ledger, node) = (self.claims.ledger_client.ledger(), self.claims.me);
+        let Some(network) = ledger.network(name) else { return Ok(false) };
+        let is_selected = |known: &str| user.is_none_or(|user| user == known);
+        if user.is_some() && !network.users_on(node).any(is_selected) {
+            return Ok(false);
+        }
+        if network.users_on(node).all(is_selected) {
+            self.check_no_containers(name, network)?;
+        }
+        Ok(true)
+    }
+
     fn check_no_containers(&self, name: &str, network: &Network) -> Result<(), BackendError> {
         let leases = self.claims.ipam.leases();
-        let addresses = leases.iter().flat_map(|lease| &lease.addresses);
+        let addresses =
+            leases.iter().filter(|it| it.key != host_key(name)).flat_map(|it| &it.addresses);
         let used: Vec<_> = addresses.filter(|address| network.contains(**address)).collect();
         if used.is_empty() {
             return Ok(());
@@ -186,13 +232,21 @@ fn describe(ledger: &Ledger, name: &str, network: &Network) -> NetworkInfo {
     NetworkInfo { name: name.to_owned(), subnets, isolation, users }
 }
 
+fn find_free_subnet(ledger: &Ledger, family: Family) -> Option<IpNet> {
+    SUGGESTED_HOST_BITS.into_iter().find_map(|bits| ledger.free_subnet(family, bits))
+}
+
+fn choose_subnet(ledger: &Ledger) -> Result<IpNet, BackendError> {
+    find_free_subnet(ledger, Family::V4).ok_or_else(|| {
+        let why = "the pod CIDR has no free IPv4 subnet: remove a network, or run `agent grow`";
+        BackendError::Conflict(why.to_owned())
+    })
+}
+
 /// Returns the end of an error message that names a free subnet of each family, if there is one.
 fn suggest_subnets(ledger: &Ledger, families: &[Family]) -> String {
-    let largest_free = |family: &Family| {
-        SUGGESTED_HOST_BITS.into_iter().find_map(|bits| ledger.free_subnet(*family, bits))
-    };
-    let free: Vec<_> =
-        families.iter().filter_map(largest_free).map(|net| net.to_string()).collect();
+    let free = families.iter().filter_map(|family| find_free_subnet(ledger, *family));
+    let free = Vec::from_iter(free.map(|net| net.to_string()));
     match free.len() {
         0 => String::new(),
         1 => format!("; {} is free", free[0]),

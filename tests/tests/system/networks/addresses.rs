@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
+use weft_tests::conditions::CONDITION_TIMEOUT;
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 use super::{create, lease, release, request_lease};
@@ -111,11 +112,21 @@ fn without_a_quorum_a_node_leases_from_its_blocks_unless_it_is_leaving() -> Resu
     lease(node, "second", &kept)?;
     let pending_file = node.spec().state_dir().join("leaving-networks.json");
     let response = node.request("DELETE", "/v1/networks/left", b"")?;
-    ensure!(response.code == 503 && pending_file.exists(), "{}", response.text());
-    expect_error(node, &left, 503, "still leaving the network")?;
+    ensure!(response.code == 503 && !pending_file.exists(), "{}", response.text());
+    create(node, "left --subnet 10.47.2.0/24")?;
+    lease(node, "again", &left)?;
+    release(node, "again")?;
 
+    // An agent that loses its quorum just after it has proposed to leave has written this file.
     cluster.node_mut(1).kill9()?;
-    for number in 1..=3 {
+    std::fs::write(&pending_file, r#"["left"]"#)?;
+    cluster.node_mut(1).start()?;
+    wait_until("the agent to refuse the network", CONDITION_TIMEOUT, || {
+        let response = request_lease(cluster.node(1), "refused", &left)?;
+        assert!(!response.is_success(), "{}", response.text());
+        Ok(response.text().contains("still leaving the network"))
+    })?;
+    for number in 2..=3 {
         cluster.node_mut(number).start()?;
     }
     cluster.wait_ready()?;
@@ -124,4 +135,45 @@ fn without_a_quorum_a_node_leases_from_its_blocks_unless_it_is_leaving() -> Resu
     lease(cluster.node(1), "fourth", &kept)?;
     ensure!(!pending_file.exists());
     Ok(())
+}
+
+#[test]
+fn a_static_address_takes_nothing_else_and_dynamic_ones_start_at_the_bottom() -> Result {
+    let mut cluster = Cluster::builder().nodes(3).start()?;
+    cluster.nodes().iter().try_for_each(|node| create(node, "app --subnet 10.47.1.0/24"))?;
+    let last_byte = |node: &Node, id: &str, mut request: Value| -> Result<String> {
+        request["name"] = "app".into();
+        Ok(lease(node, id, &request)?.addresses[0].to_string().replace("10.47.1", ""))
+    };
+    let node = cluster.node(1);
+    ensure!(last_byte(node, "dns", json!({"addresses": ["10.47.1.254"]}))? == ".254");
+    release(node, "dns")?;
+    ensure!(last_byte(node, "a", json!({}))? == ".2" && last_byte(node, "b", json!({}))? == ".3");
+    release(node, "a")?;
+    ensure!(last_byte(node, "restarted", json!({}))? == ".2");
+    let ranged = json!({"range": "10.47.1.128/31", "excluded": ["10.47.1.128"]});
+    ensure!(last_byte(node, "ranged", ranged)? == ".129");
+    let full = json!({"name": "app", "range": "10.47.1.128/31", "excluded": ["10.47.1.128"]});
+    expect_error(node, &full, 503, "no free address of 10.47.1.128/31")?;
+    expect_error(
+        node,
+        &json!({"name": "app", "range": "10.47.2.0/25"}),
+        400,
+        "is not in the network",
+    )?;
+
+    wait_until("n1 to own only its static address of that block", WAIT_TIMEOUT, || {
+        let routes = cluster.node(2).exec(&["ip", "route"])?;
+        let status = cluster.node(2).status()?;
+        let in_block = |last| routes.contains(&format!("10.47.1.{last}"));
+        Ok(in_block(254)
+            && !(248..254).chain([255]).any(in_block)
+            && status.consensus.voters.len() == 3)
+    })?;
+    cluster.node_mut(1).kill9()?;
+    let neighbor = json!({"name": "app", "addresses": ["10.47.1.248"]});
+    wait_until("a neighboring address", CONDITION_TIMEOUT, || {
+        lease(cluster.node(2), "web", &neighbor).map(|_| true)
+    })
+    .map(drop)
 }

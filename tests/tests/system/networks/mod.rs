@@ -2,6 +2,7 @@
 //! does.
 
 mod addresses;
+mod host_access;
 mod isolation;
 
 use std::net::IpAddr;

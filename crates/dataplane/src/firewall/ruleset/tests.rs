@@ -23,7 +23,7 @@ fn rules_for(own: Option<&[IpNet]>, host_ports: bool, encryption: EncryptionMode
         ranges: &ranges,
         host_ports,
         node_addresses: own,
-        overlay: Some([10, 32, 0, 1].into()),
+        overlay: &[[10, 32, 0, 1].into()],
         underlay: &underlay,
         guard: &GuardRules::default(),
         config: &DataplaneConfig {
