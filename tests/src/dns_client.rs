@@ -23,13 +23,17 @@ impl DnsClient {
 
     /// Sends one query, without retries, and returns the addresses in the response.
     pub fn resolve(&mut self, name: &str, family: Family) -> Result<Vec<IpAddr>> {
+        let kind = if family.is_ipv6() { RecordType::AAAA } else { RecordType::A };
+        Ok(self.query(name, kind)?.answers.iter().filter_map(|it| it.data.ip_addr()).collect())
+    }
+
+    /// Sends one query, without retries, and returns the response.
+    pub fn query(&mut self, name: &str, kind: RecordType) -> Result<Message> {
         let (mut query, mut edns) =
             (Message::new(1, MessageType::Query, OpCode::Query), Edns::new());
-        let kind = if family.is_ipv6() { RecordType::AAAA } else { RecordType::A };
         edns.set_max_payload(4096);
         query.set_edns(edns).add_query(Query::query(Name::from_ascii(name)?, kind));
-        let response = Message::from_vec(&self.exchange(&query.to_vec()?)?)?;
-        Ok(response.answers.iter().filter_map(|it| it.data.ip_addr()).collect())
+        Ok(Message::from_vec(&self.exchange(&query.to_vec()?)?)?)
     }
 
     fn exchange(&mut self, query: &[u8]) -> Result<Vec<u8>> {

@@ -1,6 +1,5 @@
 //! Decides whether a query concerns a container's name, and builds the response.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
@@ -11,7 +10,7 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use weft_proto::api::dns::SEARCH_DOMAIN;
 
-use crate::zone::{Zone, strip_domain};
+use crate::zone::{Networks, Zone, strip_domain};
 
 /// Longer messages are forwarded without being parsed. With compression pointers, the time to parse
 /// one grows with the square of its length, and all containers share one thread.
@@ -22,6 +21,11 @@ const TTL: u32 = 1;
 pub(crate) const MAX_ANSWERS: usize = 1000;
 /// Maximum size of a UDP response to a query with EDNS.
 const MAX_UDP_PAYLOAD: u16 = 4096;
+/// The domains of Weave Net and of podman. `NAME.DOMAIN` resolves like `NAME`, and is otherwise forwarded.
+const COMPATIBLE_DOMAINS: [&str; 2] = ["weave.local", "dns.podman"];
+/// The types that Docker answers for a container's name. It forwards the others, so that a container with
+/// a public name as its alias can still look up that name's TXT or SOA record.
+const LOCAL_TYPES: [RecordType; 3] = [RecordType::A, RecordType::AAAA, RecordType::MX];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
@@ -33,7 +37,7 @@ pub(crate) enum Transport {
 /// server must answer.
 pub(crate) fn answer(
     zone: &Zone,
-    networks: &BTreeSet<String>,
+    networks: &Networks,
     query: &[u8],
     transport: Transport,
     rng: &mut impl Rng,
@@ -45,9 +49,14 @@ pub(crate) fn answer(
     }
     let name = format_name(&question.name)?;
     let short_name = strip_domain(&name, SEARCH_DOMAIN);
-    let found =
-        find_addresses(zone, networks, short_name.unwrap_or(&name), question.query_type, rng)
-            .or_else(|| find_pointer(zone, networks, question));
+    let is_local = short_name.is_some() || LOCAL_TYPES.contains(&question.query_type);
+    let compatible = COMPATIBLE_DOMAINS.iter().find_map(|domain| strip_domain(&name, domain));
+    let found = [short_name.unwrap_or(&name)]
+        .into_iter()
+        .chain(compatible)
+        .filter(|_| is_local)
+        .find_map(|name| find_addresses(zone, networks, name, question.query_type, rng))
+        .or_else(|| find_pointer(zone, networks, question));
     let (code, data) = match found {
         Some(data) => (ResponseCode::NoError, data),
         None if short_name.is_some() => (ResponseCode::NXDomain, Vec::new()),
@@ -96,7 +105,7 @@ fn format_name(name: &Name) -> Option<String> {
 /// them yields an empty list, because musl gives up on all types after an NXDOMAIN.
 fn find_addresses(
     zone: &Zone,
-    networks: &BTreeSet<String>,
+    networks: &Networks,
     name: &str,
     kind: RecordType,
     rng: &mut impl Rng,
@@ -121,14 +130,15 @@ fn find_addresses(
 }
 
 /// Answers a reverse lookup with `NAME.NETWORK`, for the container's first name.
-fn find_pointer(zone: &Zone, networks: &BTreeSet<String>, question: &Query) -> Option<Vec<RData>> {
+fn find_pointer(zone: &Zone, networks: &Networks, question: &Query) -> Option<Vec<RData>> {
     if question.query_type != RecordType::PTR {
         return None;
     }
     let prefix = question.name.parse_arpa_name().ok()?;
     let address = (prefix.prefix_len() == prefix.max_prefix_len()).then(|| prefix.addr())?;
     let record = zone.find_address(address, networks)?;
-    let labels = record.names.first()?.split('.').chain(record.network.split('.'));
+    let domain = networks.get(&record.network)?.domain.as_ref().unwrap_or(&record.network);
+    let labels = record.names.first()?.split('.').chain(domain.split('.'));
     Some(vec![RData::PTR(PTR(Name::from_labels(labels.map(str::as_bytes)).ok()?))])
 }
 

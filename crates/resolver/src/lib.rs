@@ -11,6 +11,8 @@
 
 mod answer;
 mod follower;
+pub mod fuzz;
+mod handover;
 mod namespace;
 mod redirect;
 mod server;
@@ -30,6 +32,7 @@ use tokio::time::timeout;
 use weft_host::rlimit::raise_file_limit;
 pub use weft_proto::api::dns::ResolverEndpoint as Endpoint;
 
+pub use crate::handover::Descriptors;
 use crate::supervisor::{Command, Supervisor};
 
 /// How long a container's start or stop waits for the resolver, which then completes the command later.
@@ -46,15 +49,16 @@ pub struct Resolver(mpsc::UnboundedSender<Command>);
 
 impl Resolver {
     /// Starts the thread. `run_dir` is the `RUN_DIR` of the agent, which may be down. The resolver
-    /// contacts the agent only while it has endpoints.
+    /// contacts the agent only while it has endpoints. `inherited` is the result of the previous
+    /// resolver's [`Self::hand_over`].
     ///
     /// This raises the process's limit on open files, because each pending query needs a socket.
-    pub fn start(run_dir: PathBuf) -> io::Result<Self> {
+    pub fn start(run_dir: PathBuf, inherited: Descriptors) -> io::Result<Self> {
         raise_file_limit()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let supervisor = {
             let _context = runtime.enter();
-            Supervisor::new(run_dir)?
+            Supervisor::new(run_dir, inherited)?
         };
         let (commands, received) = mpsc::unbounded_channel();
         let thread = std::thread::Builder::new().name("resolver".to_owned());
@@ -73,6 +77,18 @@ impl Resolver {
             .context(STOPPED)?;
         let result = timeout(COMMAND_TIMEOUT, result).await.context("the resolver is busy")?;
         result.context(STOPPED)?.map_err(anyhow::Error::msg)
+    }
+
+    /// Closes the inherited descriptors that no endpoint has needed.
+    pub fn close_inherited(&self) {
+        let _ = self.0.send(Command::CloseInherited);
+    }
+
+    /// Stops the resolver. While the returned descriptors are open, queries wait for its successor.
+    pub async fn hand_over(&self) -> Descriptors {
+        let (reply, result) = oneshot::channel();
+        let _ = self.0.send(Command::HandOver { reply });
+        timeout(COMMAND_TIMEOUT, result).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Removes an endpoint, if it exists.

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use anyhow::{Context, Result, bail};
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -26,7 +26,7 @@ use weft_proto::Family;
 use crate::DOCKER_DNS_SERVER;
 use crate::namespace::Namespace;
 
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 const LISTEN_BACKLOG: i32 = 128;
 /// The conntrack zone of forwarded queries, with DNAT. A client that gets the source port of an earlier one
 /// would otherwise inherit its entry, and bypass the resolver.
@@ -76,6 +76,12 @@ impl Redirect {
             result => result.context("cannot create the nftables table")?,
         }
         Ok((redirect, all))
+    }
+
+    /// Returns the socket that owns the table, if another process can take the table over. With DNAT it
+    /// cannot, because it would not delete the conntrack entries.
+    pub(crate) fn transferable_owner(&self) -> Option<BorrowedFd<'_>> {
+        self.translated_servers.is_empty().then(|| self.owner.as_fd())
     }
 
     fn create_rules(&mut self, diversions: &[Diversion]) -> Result<(), NetlinkError> {

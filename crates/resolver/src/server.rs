@@ -1,6 +1,5 @@
 //! Serves one container's queries over UDP and TCP, and forwards those for other names.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -18,7 +17,7 @@ use weft_nftables::layout::signals::RESOLVER_MARK;
 use crate::answer::{Transport, answer, is_zone_transfer, server_failure};
 use crate::namespace::Namespace;
 use crate::redirect::Listeners;
-use crate::zone::Zone;
+use crate::zone::{Networks, Zone};
 
 /// Maximum number of UDP queries of one container that wait for one of its servers.
 const MAX_PENDING_QUERIES: usize = 256;
@@ -36,7 +35,7 @@ const MAX_MESSAGE_LEN: usize = 65_535;
 #[derive(Clone)]
 pub(crate) struct Client {
     pub namespace: Arc<Namespace>,
-    pub networks: watch::Receiver<BTreeSet<String>>,
+    pub networks: watch::Receiver<Networks>,
     /// `None` until the first request to the agent has succeeded or failed.
     pub zone: watch::Receiver<Option<Zone>>,
 }

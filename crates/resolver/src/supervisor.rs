@@ -16,10 +16,11 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 use weft_host::text::pluralize;
 
+use crate::handover::{self, Descriptors};
 use crate::namespace::{HostNamespace, Mount, Namespace, NamespaceId};
 use crate::redirect::Redirect;
 use crate::server::Client;
-use crate::zone::Zone;
+use crate::zone::{Networks, Zone};
 use crate::{Endpoint, follower};
 
 /// The interval of retries, and of checks for namespaces that have vanished without an unmount.
@@ -30,6 +31,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) enum Command {
     Attach { id: String, endpoint: Endpoint, reply: oneshot::Sender<Result<(), String>> },
     Detach { id: String, reply: oneshot::Sender<()> },
+    CloseInherited,
+    HandOver { reply: oneshot::Sender<Descriptors> },
 }
 
 struct Registration {
@@ -44,15 +47,18 @@ struct Registration {
 struct Desired {
     path: PathBuf,
     endpoint_ids: Vec<String>,
-    networks: BTreeSet<String>,
+    networks: Networks,
     servers: BTreeSet<IpAddr>,
 }
 
 /// A namespace that is being served.
 struct Container {
     servers: BTreeSet<IpAddr>,
-    networks: watch::Sender<BTreeSet<String>>,
-    redirect: Redirect,
+    networks: watch::Sender<Networks>,
+    /// `None` if the previous resolver has installed it, and only `descriptors` keep it in place.
+    redirect: Option<Redirect>,
+    /// What the next resolver needs to take over.
+    descriptors: Descriptors,
     tasks: JoinSet<()>,
 }
 
@@ -63,6 +69,8 @@ pub(crate) struct Supervisor {
     mounts: AsyncFd<File>,
     endpoints: BTreeMap<String, Registration>,
     containers: BTreeMap<NamespaceId, Container>,
+    /// The previous resolver's descriptors that no container has adopted yet.
+    inherited: Descriptors,
     /// The task that follows the agent's name table. It runs only while there are endpoints.
     follower: JoinSet<()>,
     zone: watch::Sender<Option<Zone>>,
@@ -77,15 +85,16 @@ fn watch_mounts() -> io::Result<AsyncFd<File>> {
 }
 
 impl Supervisor {
-    pub(crate) fn new(run_dir: PathBuf) -> io::Result<Self> {
+    pub(crate) fn new(run_dir: PathBuf, inherited: Descriptors) -> io::Result<Self> {
         Ok(Self {
+            zone: watch::Sender::new(handover::take_names(&run_dir)),
             run_dir,
+            inherited,
             host: HostNamespace::open()?,
             mounts: watch_mounts()?,
             endpoints: BTreeMap::new(),
             containers: BTreeMap::new(),
             follower: JoinSet::new(),
-            zone: watch::Sender::default(),
             problem: watch::Sender::default(),
         })
     }
@@ -118,9 +127,31 @@ impl Supervisor {
                     let _ = reply.send(());
                     self.reconcile().await;
                 }
+                Some(Command::CloseInherited) => {
+                    self.inherited.clear();
+                    self.reconcile().await;
+                }
+                Some(Command::HandOver { reply }) => {
+                    return drop(reply.send(self.hand_over().await));
+                }
                 None => self.reconcile().await,
             }
         }
+    }
+
+    /// Stops reading queries, and returns the descriptors that keep them waiting.
+    async fn hand_over(mut self) -> Descriptors {
+        let mut all = Descriptors::new();
+        for container in self.containers.values_mut() {
+            container.tasks.shutdown().await;
+            all.append(&mut container.descriptors);
+        }
+        if let Some(zone) = self.zone.borrow().as_ref()
+            && let Err(error) = handover::save_names(&self.run_dir, zone)
+        {
+            tracing::warn!("cannot save the names for the next start: {error}");
+        }
+        all
     }
 
     async fn reconcile(&mut self) {
@@ -170,7 +201,11 @@ impl Supervisor {
                     let wanted = desired.entry(id).or_default();
                     wanted.path.clone_from(&entry.endpoint.netns);
                     wanted.endpoint_ids.push(endpoint_id.clone());
-                    wanted.networks.insert(entry.endpoint.network.clone());
+                    // Two Docker networks of a container may be one weft network.
+                    let Endpoint { network, view, .. } = entry.endpoint.clone();
+                    let merged = wanted.networks.entry(network).or_default();
+                    merged.links.extend(view.links);
+                    merged.domain = merged.domain.take().or(view.domain);
                     wanted.servers.extend(entry.endpoint.servers.iter().map(IpAddr::to_canonical));
                     None
                 }
@@ -199,21 +234,33 @@ impl Supervisor {
             networks: receiver,
             zone: self.zone.subscribe(),
         };
-        let (redirect, all_listeners) =
-            spawn_blocking(move || Redirect::install(&namespace, &servers)).await??;
+        let (redirect, descriptors, all_listeners) =
+            match handover::adopt(&mut self.inherited, id, &servers) {
+                Some((descriptors, all_listeners)) => (None, descriptors, all_listeners),
+                None => {
+                    let (redirect, all_listeners) =
+                        spawn_blocking(move || Redirect::install(&namespace, &servers)).await??;
+                    let owner = redirect.transferable_owner();
+                    let copies = owner.map(|owner| handover::duplicate(id, owner, &all_listeners));
+                    (Some(redirect), copies.transpose()?.unwrap_or_default(), all_listeners)
+                }
+            };
         let mut tasks = JoinSet::new();
         for listeners in all_listeners {
             client.serve(listeners, &mut tasks)?;
         }
         let servers = wanted.servers.clone();
-        self.containers.insert(id, Container { servers, networks, redirect, tasks });
+        self.containers.insert(id, Container { servers, networks, redirect, descriptors, tasks });
         Ok(())
     }
 
     /// Removes the rules, and then closes the sockets, which have kept the namespace alive.
     async fn remove_container(&mut self, id: NamespaceId) {
-        let Some(Container { redirect, tasks, .. }) = self.containers.remove(&id) else { return };
-        let _ = spawn_blocking(move || drop(redirect)).await;
+        let Some(Container { redirect, descriptors, tasks, .. }) = self.containers.remove(&id)
+        else {
+            return;
+        };
+        let _ = spawn_blocking(move || drop((redirect, descriptors))).await;
         drop(tasks);
     }
 

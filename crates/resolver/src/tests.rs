@@ -1,15 +1,15 @@
 //! Tests of the zone and the responses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::RecordType::{self, A, AAAA, MX, PTR};
+use hickory_proto::rr::RecordType::{self, A, AAAA, MX, PTR, SOA, TXT};
 use hickory_proto::rr::{DNSClass, Name};
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use weft_proto::api::dns::{NameChanges, NameCursor, NameRecord};
+use weft_proto::api::dns::{NameChanges, NameCursor, NameRecord, NameView};
 
 use crate::answer::{MAX_ANSWERS, Transport, answer, server_failure};
 use crate::zone::Zone;
@@ -40,6 +40,7 @@ fn sample_zone() -> Zone {
         record(ip("10.40.0.2"), "App", &["shop_db_1", "db", "db.example.com"]),
         record(ip("10.40.0.3"), "App", &["web"]),
         record(ip("fd00::3"), "App", &["web"]),
+        record(ip("10.40.0.4"), "App", &["cache", "hidden"]),
         record(ip("10.41.0.2"), "back.end", &["db"]),
         record(ip("10.42.0.2"), "other", &["secret", "db"]),
     ])
@@ -59,7 +60,10 @@ fn query(name: &str, kind: RecordType) -> Message {
 }
 
 fn respond(zone: &Zone, query: &[u8], transport: Transport, seed: u64) -> Option<Vec<u8>> {
-    let networks = ["App".to_owned(), "back.end".to_owned()].into();
+    let links = [("api", "web"), ("cache", "shop_db_1"), ("hidden", "gone")];
+    let links = links.map(|(alias, name)| (alias.into(), name.into())).into();
+    let view = NameView { domain: Some("shop_default".into()), links };
+    let networks = [("App".to_owned(), view), ("back.end".to_owned(), NameView::default())].into();
     answer(zone, &networks, query, transport, &mut StdRng::seed_from_u64(seed))
 }
 
@@ -89,7 +93,19 @@ fn names_resolve_only_in_the_networks_of_the_client() {
         ("db.weft.internal", A, "NoError 10.40.0.2"),
         ("db.back.end.weft.internal", A, "NoError 10.41.0.2"),
         ("secret.weft.internal", A, "NXDomain"),
-        ("2.0.40.10.in-addr.arpa", PTR, "NoError shop_db_1.App."),
+        ("2.0.40.10.in-addr.arpa", PTR, "NoError shop_db_1.shop_default."),
+        ("2.0.41.10.in-addr.arpa", PTR, "NoError db.back.end."),
+        ("db.shop_default", A, "NoError 10.40.0.2"),
+        ("db.weave.local", A, "NoError 10.40.0.2"),
+        ("db.dns.podman", A, "NoError 10.40.0.2"),
+        ("secret.weave.local", A, "forwarded"),
+        ("api", AAAA, "NoError fd00::3"),
+        ("cache", A, "NoError 10.40.0.2"),
+        ("cache.shop_default", A, "NoError 10.40.0.2"),
+        ("hidden", A, "forwarded"),
+        ("db.example.com", TXT, "forwarded"),
+        ("db.example.com", SOA, "forwarded"),
+        ("db.weft.internal", TXT, "NoError"),
         ("2.0.42.10.in-addr.arpa", PTR, "forwarded"),
         ("0.40.10.in-addr.arpa", PTR, "forwarded"),
         ("secret", A, "forwarded"),
@@ -201,7 +217,7 @@ proptest! {
             }
             model.insert(address, names);
         }
-        let networks = BTreeSet::from(["app".to_owned()]);
+        let networks = BTreeMap::from([("app".to_owned(), NameView::default())]);
         for name in ["a", "b", "c"].map(str::to_owned) {
             let holders = model.iter().filter(|(_, names)| names.contains(&name));
             let expected = Vec::from_iter(holders.map(|(address, _)| *address));

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_proto::api::dns::{NameChanges, NameRecord};
+use weft_proto::api::dns::{NameChanges, NameRecord, NameView};
+
+/// The networks of one container, by name.
+pub(crate) type Networks = BTreeMap<String, NameView>;
 
 #[derive(Default)]
 pub(crate) struct Zone {
@@ -18,7 +21,11 @@ impl Zone {
             *self = Self::default();
         }
         changes.removed.into_iter().for_each(|address| self.remove(address));
-        for record in changes.records {
+        self.extend(changes.records);
+    }
+
+    pub(crate) fn extend(&mut self, records: Vec<NameRecord>) {
+        for record in records {
             self.remove(record.address);
             let names = self.index.entry(record.network.clone()).or_default();
             for name in BTreeSet::from_iter(&record.names) {
@@ -43,27 +50,34 @@ impl Zone {
         }
     }
 
-    /// Returns the addresses of `NAME` or `NAME.NETWORK` in each of `networks` that has it. `name` must be
-    /// in lowercase.
+    /// Returns the addresses of `NAME` or `NAME.NETWORK` in each of `networks` that has it. As in Docker, the
+    /// alias of a link comes first, and hides that name in its network. `name` must be in lowercase.
     pub(crate) fn find<'a>(
         &'a self,
         name: &'a str,
-        networks: &'a BTreeSet<String>,
+        networks: &'a Networks,
     ) -> impl Iterator<Item = &'a [IpAddr]> {
-        networks.iter().filter_map(move |network| {
-            let names = self.index.get(network)?;
-            let qualified = || names.get(strip_domain(name, network)?);
-            names.get(name).or_else(qualified).map(Vec::as_slice)
-        })
+        let find_in_each = move |is_link: bool| {
+            networks.iter().filter_map(move |(network, view)| {
+                let names = self.index.get(network)?;
+                let domains = [network].into_iter().chain(&view.domain);
+                let unqualified = domains.filter_map(|domain| strip_domain(name, domain));
+                [name].into_iter().chain(unqualified).find_map(|name| {
+                    let target = view.links.get(name).map(String::as_str);
+                    names.get(target.unwrap_or(name)).filter(|_| target.is_some() == is_link)
+                })
+            })
+        };
+        find_in_each(true).chain(find_in_each(false)).map(Vec::as_slice)
+    }
+
+    pub(crate) fn records(&self) -> impl Iterator<Item = &NameRecord> {
+        self.records.values()
     }
 
     /// Returns the record of an address in one of `networks`.
-    pub(crate) fn find_address(
-        &self,
-        address: IpAddr,
-        networks: &BTreeSet<String>,
-    ) -> Option<&NameRecord> {
-        self.records.get(&address).filter(|record| networks.contains(&record.network))
+    pub(crate) fn find_address(&self, address: IpAddr, networks: &Networks) -> Option<&NameRecord> {
+        self.records.get(&address).filter(|record| networks.contains_key(&record.network))
     }
 }
 
