@@ -1,6 +1,7 @@
 //! Interprets what Docker's API says about a container. Pure.
 
 use bollard::models::{ContainerInspectResponse, EndpointSettings, RestartPolicyNameEnum};
+use weft_proto::api::dns::NameView;
 use weft_proto::api::named_networks::{MAX_NAMES_PER_ATTACHMENT, check_dns_name};
 
 use crate::agent::TEMPORARY_FAILURE;
@@ -34,6 +35,18 @@ pub(crate) fn dns_names(
         }
     }
     (served, skipped)
+}
+
+/// Returns the names that only this container sees in the Docker network `network_name`.
+pub(crate) fn name_view(network_name: &str, endpoint: &EndpointSettings) -> NameView {
+    // A link is `NAME`, `NAME:ALIAS`, or `/NAME:/CONTAINER/ALIAS` as in a container's host settings.
+    let parse_link = |link: &String| {
+        let (name, alias) = link.split_once(':').unwrap_or((link, link));
+        let last_part = |path: &str| path.rsplit('/').next().map(str::to_ascii_lowercase);
+        last_part(alias).zip(last_part(name))
+    };
+    let links = endpoint.links.iter().flatten().filter_map(parse_link).collect();
+    NameView { domain: Some(network_name.to_owned()), links }
 }
 
 /// Returns true if the container has a restart policy, has run before, and failed to start because
@@ -71,6 +84,14 @@ mod tests {
         let (served, skipped) = names_with_aliases(&aliases.map(str::to_owned));
         assert_eq!(served, ["shop_db-1", "db", "db.example.com", "0123456789ab", "pg"]);
         assert_eq!(skipped, ["*.wild"]);
+    }
+
+    #[test]
+    fn a_link_maps_its_alias_to_a_name() {
+        let endpoint = json!({"Links": ["mysql:DB", "cache", "/old:/web/legacy"]});
+        let links = name_view("shop", &from_value(endpoint).unwrap()).links;
+        let expected = [("cache", "cache"), ("db", "mysql"), ("legacy", "old")];
+        assert_eq!(links, expected.map(|(alias, name)| (alias.into(), name.into())).into());
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The state and the handles that Docker's calls and the background tasks share.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard};
@@ -32,6 +34,8 @@ pub(crate) struct Driver {
     pub engine_checks_gateway: AtomicBool,
     /// Set when a container fails to start for a temporary reason.
     pub start_failed: AtomicBool,
+    /// The addresses of deleted endpoints for which Docker has yet to call `ReleaseAddress`.
+    pub unreleased: Mutex<BTreeSet<IpAddr>>,
     state: Mutex<State>,
     veths: Mutex<HostVeths>,
     outage: Mutex<Outage>,
@@ -47,6 +51,7 @@ impl Driver {
             engine_called: AtomicBool::default(),
             engine_checks_gateway: AtomicBool::default(),
             start_failed: AtomicBool::default(),
+            unreleased: Mutex::default(),
             state: Mutex::new(State::load(&options.state_dir, &options.run_dir)),
             veths: Mutex::new(HostVeths::open().context("cannot open a netlink socket")?),
             outage: Mutex::default(),

@@ -4,14 +4,17 @@
 //! these calls. `DeleteEndpoint` frees the lease. `ReleaseAddress` frees only a reservation,
 //! because by then a deleted endpoint's address may belong to another container.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use ipnet::IpNet;
-use weft_cni_shim::{HostVeths, write_release_marker};
+use weft_cni_shim::write_release_marker;
+use weft_host::lock;
 use weft_proto::Family;
+use weft_proto::api::dns::NameView;
 use weft_proto::api::{Attachment, NetworkRequest};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::format_mac;
@@ -19,16 +22,23 @@ use weft_resolver::DOCKER_DNS_SERVER;
 
 use crate::agent::{AgentError, LOCAL_TIMEOUT, TEMPORARY_FAILURE};
 use crate::driver::Driver;
-use crate::protocol::{AddressRequest, EndpointRequest};
+use crate::protocol::{AddressRequest, EndpointRequest, PoolId};
 use crate::state::{Endpoint, Network};
 use crate::validate;
 
 impl Driver {
     /// Reserves one address, and returns it with the subnet's prefix length.
-    pub(crate) async fn request_address(&self, request: &AddressRequest) -> anyhow::Result<IpNet> {
-        let (mac, wanted) = validate::address(request)?;
-        let family = Family::of(request.pool.addr());
-        let (network_id, network) = self.network_with_subnet(request.pool)?;
+    pub(crate) async fn request_address(
+        &self,
+        pool: PoolId,
+        mac: [u8; 6],
+        wanted: Option<IpAddr>,
+    ) -> anyhow::Result<IpNet> {
+        let family = Family::of_net(&pool.subnet);
+        let (network_id, network) = self.network_with_pool(pool.subnet)?;
+        if let Some(address) = wanted.filter(|address| network.reserved.contains(address)) {
+            bail!("{address} is reserved by the network's --gateway or --aux-address");
+        }
         let mut endpoint = self.take_reservation(&network_id, &network, mac);
         if endpoint.addresses.iter().any(|address| Family::of(*address) == family) {
             // An earlier start with this MAC was interrupted.
@@ -44,15 +54,19 @@ impl Driver {
         let lease = NetworkRequest {
             family: Some(family),
             addresses: wanted.into_iter().collect(),
+            range: pool.range,
+            excluded: network.reserved.clone(),
             ..lease_request(&endpoint, &network)
         };
         let reserved = async {
             let attachment = self.attach(&endpoint, &network, &lease).await?;
-            let address = attachment.addresses.into_iter().find(|own| request.pool.contains(own));
-            let address = address.context("the agent's address is outside the subnet")?;
+            let address = attachment.addresses.into_iter().find(|it| Family::of(*it) == family);
+            let address = address.context("the agent has leased no address of this family")?;
             endpoint.addresses.push(address);
+            let subnet = attachment.subnets.iter().find(|subnet| subnet.contains(&address));
+            let subnet = subnet.context("the agent's address is outside the subnet")?;
             self.state().add_endpoint(endpoint.clone())?;
-            Ok::<_, anyhow::Error>(IpNet::new(address, request.pool.prefix_len())?)
+            Ok::<_, anyhow::Error>(IpNet::new(address, subnet.prefix_len())?)
         };
         let reserved = reserved.await;
         // The agent itself frees what a failed request allocated.
@@ -65,6 +79,10 @@ impl Driver {
     /// Frees the reservation of a start that failed before `CreateEndpoint`.
     pub(crate) async fn release_address(&self, request: &AddressRequest) -> anyhow::Result<()> {
         let Some(address) = validate::optional_address(&request.address)? else { return Ok(()) };
+        if lock(&self.unreleased).remove(&address) {
+            // This call is about a deleted endpoint. The reservation would be that of the next container.
+            return Ok(());
+        }
         let reserves = |held: &Endpoint| held.id.is_none() && held.addresses.contains(&address);
         let reservation = self.state().take_endpoint(reserves);
         if let Some(reservation) = reservation {
@@ -97,7 +115,8 @@ impl Driver {
             let attachment = self.attach(&endpoint, &network, &lease).await?;
             let attachment = Attachment { addresses: endpoint.addresses.clone(), ..attachment };
             self.veths().create(&attachment, mac).map_err(|error| anyhow!("{error}"))?;
-            self.state().add_endpoint(endpoint.clone())
+            let offers_multicast = attachment.multicast;
+            self.state().add_endpoint(Endpoint { offers_multicast, ..endpoint.clone() })
         };
         let created = created.await;
         if created.is_err() {
@@ -106,14 +125,23 @@ impl Driver {
         created
     }
 
-    /// Starts the container's resolver. Returns the name of the interface that Docker must move.
-    pub(crate) async fn join(&self, request: &EndpointRequest) -> anyhow::Result<String> {
+    /// Starts the container's resolver, and decides whether the endpoint gets the multicast route.
+    pub(crate) async fn join(&self, request: &EndpointRequest) -> anyhow::Result<Endpoint> {
         let sandbox = Some(request.sandbox_key.clone());
-        let endpoint =
-            self.state().update_endpoint(&request.endpoint_id, |known| known.sandbox = sandbox);
+        let endpoint = {
+            let mut state = self.state();
+            // Docker rejects a second copy of the route.
+            let has_route = |it: &Endpoint| it.sandbox == sandbox && it.has_multicast_route;
+            let is_first = !state.endpoints().iter().any(has_route);
+            state.update_endpoint(&request.endpoint_id, |known| {
+                let has_ipv4 = known.addresses.iter().any(IpAddr::is_ipv4);
+                known.has_multicast_route = known.offers_multicast && has_ipv4 && is_first;
+                known.sandbox = sandbox;
+            })
+        };
         let endpoint = endpoint.context("the endpoint is unknown: start the container again")?;
         self.start_resolver(&endpoint).await;
-        Ok(HostVeths::peer_name(&endpoint.key()))
+        Ok(endpoint)
     }
 
     pub(crate) async fn leave(&self, id: &str) {
@@ -127,6 +155,12 @@ impl Driver {
         if let Some(endpoint) = endpoint {
             self.release(&endpoint).await;
         }
+    }
+
+    /// Notes that `ReleaseAddress` will follow for the addresses of this endpoint.
+    pub(crate) fn expect_release(&self, id: &str) {
+        let addresses = self.state().endpoint(id).map(|endpoint| endpoint.addresses.clone());
+        lock(&self.unreleased).extend(addresses.into_iter().flatten());
     }
 
     /// Starts the resolvers of the containers that an earlier run of the driver attached.
@@ -144,9 +178,21 @@ impl Driver {
         else {
             return;
         };
-        let target = weft_resolver::Endpoint { netns, network, servers: vec![DOCKER_DNS_SERVER] };
+        let (servers, view) = (vec![DOCKER_DNS_SERVER], endpoint.view.clone());
+        let target = weft_resolver::Endpoint { netns, network, servers, view };
         if let Err(error) = self.resolver.attach(id, target).await {
             tracing::warn!(endpoint = id, "cannot resolve the names of other hosts yet: {error:#}");
+        }
+    }
+
+    /// Passes an endpoint's links and its network's local name to the resolver, if they have changed.
+    pub(crate) async fn update_view(&self, id: &str, view: NameView) {
+        if self.state().endpoint(id).is_none_or(|known| known.view == view) {
+            return;
+        }
+        let endpoint = self.state().update_endpoint(id, |known| known.view = view);
+        if let Some(endpoint) = endpoint {
+            self.start_resolver(&endpoint).await;
         }
     }
 
@@ -201,7 +247,7 @@ impl Driver {
             match attach().await {
                 // A node that was removed from the cluster has lost its networks.
                 Err(AgentError::NotFound(_)) => {
-                    self.join_network(&endpoint.network_id, network, wait).await?;
+                    self.join_network(network, wait).await?;
                     attach().await
                 }
                 result => result,
@@ -217,12 +263,14 @@ impl Driver {
     /// Removes the reservation for this MAC from the state, or returns a new, empty one. While a
     /// call holds a reservation, no other call can free it.
     fn take_reservation(&self, network_id: &str, network: &Network, mac: [u8; 6]) -> Endpoint {
-        // Several Docker networks may share one weft network, so compare subnets instead of IDs.
-        let in_network = |address: &IpAddr| network.subnets.iter().any(|net| net.contains(address));
+        let mut state = self.state();
+        // Several Docker networks may share one weft network.
+        let sharing = state.networks().filter(|(_, other)| other.name == network.name);
+        let ids = Vec::from_iter(sharing.map(|(id, _)| id.clone()));
         let matches = |known: &Endpoint| {
-            known.id.is_none() && known.mac == mac && known.addresses.iter().all(in_network)
+            known.id.is_none() && known.mac == mac && ids.contains(&known.network_id)
         };
-        self.state().take_endpoint(matches).unwrap_or_else(|| Endpoint::new(network_id, mac))
+        state.take_endpoint(matches).unwrap_or_else(|| Endpoint::new(network_id, mac))
     }
 
     fn is_reserved(&self, address: IpAddr) -> bool {
@@ -230,11 +278,16 @@ impl Driver {
         self.state().endpoints().iter().any(reserves)
     }
 
-    fn network_with_subnet(&self, subnet: IpNet) -> anyhow::Result<(String, Network)> {
+    /// Returns the first Docker network with this pool. It has the reserved addresses of all of them.
+    fn network_with_pool(&self, pool: IpNet) -> anyhow::Result<(String, Network)> {
         let state = self.state();
-        let found = state.networks().find(|(_, network)| network.subnets.contains(&subnet));
-        let (id, network) = found.ok_or_else(|| self.unknown_network())?;
-        Ok((id.clone(), network.clone()))
+        let (id, network) = state
+            .networks()
+            .find(|(_, it)| it.has_pool(pool))
+            .ok_or_else(|| self.unknown_network())?;
+        let sharing = state.networks().filter(|(_, other)| other.name == network.name);
+        let reserved = BTreeSet::from_iter(sharing.flat_map(|(_, other)| other.reserved.clone()));
+        Ok((id.clone(), Network { reserved: Vec::from_iter(reserved), ..network.clone() }))
     }
 
     fn unknown_network(&self) -> anyhow::Error {
@@ -258,5 +311,6 @@ fn lease_request(endpoint: &Endpoint, network: &Network) -> NetworkRequest {
         addresses: endpoint.addresses.clone(),
         mac: Some(format_mac(endpoint.mac)),
         names: endpoint.names.clone(),
+        ..NetworkRequest::default()
     }
 }

@@ -5,10 +5,11 @@
 //! `docker.socket` would start a dockerd that the administrator has stopped.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -19,12 +20,13 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use weft_cni_shim::PeerLocation;
+use weft_host::lock;
 use weft_host::machine::now_ms;
 use weft_proto::names::parse_mac;
 
-use crate::container::{awaits_restart, dns_names};
+use crate::container::{awaits_restart, dns_names, name_view};
 use crate::driver::Driver;
-use crate::protocol::DRIVER_NAME;
+use crate::protocol::{DRIVER_NAME, PoolData};
 use crate::state::{Endpoint, Network, OWNER_PREFIX};
 use crate::validate;
 
@@ -48,7 +50,9 @@ pub(crate) async fn run(driver: Arc<Driver>, host: String) {
             let result = match connect(&host).await {
                 Ok(docker) => {
                     last_error.clear();
-                    let result = Engine { driver: &driver, docker }.follow().await;
+                    let result = Engine { driver: &driver, docker, stopped: Mutex::default() }
+                        .follow()
+                        .await;
                     driver.engine_called.store(false, Relaxed);
                     driver.engine_checks_gateway.store(false, Relaxed);
                     result
@@ -76,6 +80,9 @@ async fn connect(host: &str) -> Result<Docker, DockerError> {
 struct Engine<'a> {
     driver: &'a Driver,
     docker: Docker,
+    /// The containers that a user has stopped. Docker's restart policy does not apply to them, so a
+    /// start that has failed was the user's, who has seen the error.
+    stopped: Mutex<BTreeSet<String>>,
 }
 
 impl Engine<'_> {
@@ -95,7 +102,8 @@ impl Engine<'_> {
     }
 
     async fn follow_events(&self) -> anyhow::Result<()> {
-        let filters = HashMap::from([("event".into(), vec!["connect".into(), "rename".into()])]);
+        let actions = ["connect", "rename", "stop", "start", "destroy"].map(String::from);
+        let filters = HashMap::from([("event".into(), actions.into())]);
         // Docker replays the events from before the subscription, so none is lost after the list.
         let since = Some((now_ms() / 1000).saturating_sub(1).to_string());
         let options = EventsOptions { since, until: None, filters: Some(filters) };
@@ -116,7 +124,7 @@ impl Engine<'_> {
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Ok(()) };
-                    queued.extend(self.affected_container(event?));
+                    queued.extend(self.handle_event(event?));
                 }
                 Some((id, result)) = inspections.next() => {
                     active.remove(&id);
@@ -126,10 +134,14 @@ impl Engine<'_> {
         }
     }
 
-    fn affected_container(&self, event: EventMessage) -> Option<String> {
+    /// Returns the container whose names the event may have changed.
+    fn handle_event(&self, event: EventMessage) -> Option<String> {
         let actor = event.actor?;
-        if event.action? == "rename" {
-            return actor.id.filter(|_| self.driver.state().is_in_use());
+        match event.action?.as_str() {
+            "rename" => return actor.id.filter(|_| self.driver.state().is_in_use()),
+            "stop" => _ = lock(&self.stopped).insert(actor.id?),
+            "start" | "destroy" => _ = lock(&self.stopped).remove(&actor.id?),
+            _ => {}
         }
         let mut attributes = actor.attributes?;
         let is_own = attributes.get("type").is_some_and(|driver| driver == DRIVER_NAME);
@@ -203,7 +215,15 @@ impl Engine<'_> {
             return Ok(false);
         }
         let known: Vec<String> = self.driver.state().networks().map(|(id, _)| id.clone()).collect();
-        for (id, network) in listed.iter().filter(|(id, _)| !known.contains(id)) {
+        for (id, network) in &listed {
+            // An earlier version drops these fields when it rewrites the file.
+            let is_whole = |stored: &Network| {
+                (stored.placeholder, stored.reserved.len())
+                    == (network.placeholder, network.reserved.len())
+            };
+            if self.driver.state().network(id).is_some_and(is_whole) {
+                continue;
+            }
             tracing::info!(network = network.name, "restoring a network from Docker's API");
             self.driver.state().add_network(id, network.clone())?;
         }
@@ -257,11 +277,12 @@ impl Engine<'_> {
         let Some(container) = self.inspect(container_id).await? else { return Ok(()) };
         let settings = container.network_settings.as_ref();
         let networks = settings.and_then(|settings| settings.networks.as_ref());
-        for attached in networks.into_iter().flat_map(HashMap::values) {
+        for (network_name, attached) in networks.into_iter().flatten() {
             let Some(id) = attached.endpoint_id.as_deref() else { continue };
             if self.driver.state().endpoint(id).is_none() {
                 self.restore_endpoint(&container, attached).await;
             }
+            self.driver.update_view(id, name_view(network_name, attached)).await;
             let (names, skipped) = dns_names(&container, attached);
             if self.driver.state().endpoint(id).is_none_or(|known| known.names == names) {
                 continue;
@@ -297,6 +318,8 @@ impl Engine<'_> {
             addresses,
             id: attached.endpoint_id.clone(),
             sandbox: container.network_settings.as_ref()?.sandbox_key.as_ref().map(Into::into),
+            // It may have the route, of which Docker would reject a second copy.
+            has_multicast_route: true,
             ..Endpoint::new(network_id, mac)
         };
         let location = self.driver.veths().locate_peer(&endpoint.key()).ok()?;
@@ -317,6 +340,9 @@ impl Engine<'_> {
     async fn restart_containers(&self) -> anyhow::Result<()> {
         for id in self.list_containers("status", vec!["exited".into(), "restarting".into()]).await?
         {
+            if lock(&self.stopped).contains(&id) {
+                continue;
+            }
             let Some(container) = self.inspect(&id).await?.filter(awaits_restart) else { continue };
             if container.state.is_some_and(|state| state.restarting == Some(true)) {
                 // Docker has not given up yet.
@@ -374,14 +400,25 @@ fn parse_network(network: bollard::models::Network) -> Option<(String, Network)>
     if network.driver? != DRIVER_NAME || network.scope? != "local" {
         return None;
     }
-    let pools = network.ipam?.config?.into_iter();
-    let subnets = pools.filter_map(|pool| pool.subnet?.parse::<ipnet::IpNet>().ok());
+    let pools = network.ipam?.config?.into_iter().filter_map(|pool| {
+        let parse =
+            |text: &String| text.parse().ok().or_else(|| Some(text.parse::<IpAddr>().ok()?.into()));
+        let aux_addresses = pool.auxiliary_addresses.unwrap_or_default();
+        Some(PoolData {
+            address_space: DRIVER_NAME.to_owned(),
+            pool: parse(&pool.subnet?)?,
+            gateway: pool.gateway.as_ref().and_then(parse),
+            aux_addresses: aux_addresses
+                .iter()
+                .filter_map(|(name, it)| Some((name.clone(), parse(it)?)))
+                .collect(),
+        })
+    });
     let has_ipv6 = network.enable_ipv6 == Some(true);
     let has_ipv4 = network.enable_ipv4 != Some(false);
-    let subnets =
-        subnets.filter(|subnet| if subnet.addr().is_ipv6() { has_ipv6 } else { has_ipv4 });
-    let options = network.options?.into_iter().collect();
+    let pools = pools.filter(|it| if it.pool.addr().is_ipv6() { has_ipv6 } else { has_ipv4 });
+    let options = network.options.into_iter().flatten().collect();
     let internal = network.internal == Some(true);
-    let parsed = validate::network_with_options(subnets.collect(), &options, internal).ok()?;
+    let parsed = validate::network_with_options(&Vec::from_iter(pools), &options, internal).ok()?;
     Some((network.id?, parsed))
 }

@@ -10,6 +10,7 @@ mod container;
 mod driver;
 mod endpoints;
 mod engine;
+pub mod fuzz;
 mod networks;
 mod options;
 mod outage;
@@ -19,6 +20,7 @@ mod protocol;
 mod reconcile;
 mod socket;
 mod state;
+mod systemd;
 mod validate;
 
 use std::io::IsTerminal;
@@ -69,11 +71,14 @@ pub fn run() -> ExitCode {
 async fn serve(options: Options) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let (listener, _socket) = PluginSocket::open(&options.socket)?;
-    let resolver = Resolver::start(options.run_dir.clone()).context("cannot start the resolver")?;
+    let inherited = systemd::inherit()?;
+    let (listener, _socket) = PluginSocket::open(inherited.listener, &options.socket)?;
+    let resolver = Resolver::start(options.run_dir.clone(), inherited.stored)
+        .context("cannot start the resolver")?;
     let driver = Arc::new(Driver::open(&options, resolver.clone())?);
     driver.resume_resolvers().await;
-    let podman_routes = podman::router(resolver, &options.run_dir).await;
+    let podman_routes = podman::router(resolver.clone(), &options.run_dir).await;
+    resolver.close_inherited();
     let router = plugin::router(Arc::clone(&driver)).merge(podman_routes);
     tokio::spawn(reconcile::run(Arc::clone(&driver)));
     tokio::spawn(engine::run(driver, options.docker_host));
@@ -90,5 +95,8 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     }
     drop(stop);
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await;
+    if let Err(error) = systemd::store(&resolver.hand_over().await) {
+        tracing::warn!("containers lose the names on other hosts until the next start: {error}");
+    }
     Ok(())
 }

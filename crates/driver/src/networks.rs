@@ -1,62 +1,54 @@
-//! Creates and deletes networks. Each Docker network is one user of a weft network.
+//! Creates and deletes networks.
 
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::ensure;
+use ipnet::IpNet;
 use weft_proto::api::JoinNetwork;
 
 use crate::agent::{AgentError, LOCAL_TIMEOUT};
 use crate::driver::Driver;
 use crate::protocol::CreateNetwork;
-use crate::state::{Network, network_user};
-use crate::validate::{self, PLACEHOLDER_POOL};
+use crate::state::{NETWORK_USER, Network};
+use crate::validate;
 
 impl Driver {
     pub(crate) async fn create_network(&self, request: &CreateNetwork) -> anyhow::Result<()> {
         let network = validate::network(request)?;
         let _users = self.users_lock.lock().await;
+        // Without `-o name`, a second Compose project would join the first one's network by accident.
+        ensure!(
+            request.options.generic.contains_key("name") || !self.uses_network(&network.name),
+            "the subnet overlaps another network on this host: choose another --subnet, or share \
+             that network with -o name={}",
+            network.name
+        );
         self.state().mark_in_use()?;
-        if network.subnets.contains(&PLACEHOLDER_POOL) {
-            return Err(self.suggest_subnet(&request.id, network).await);
-        }
         // If the agent completes the request too late, or the state cannot be saved, the
         // reconciliation removes the user.
-        self.wait_for_agent(|timeout| self.join_network(&request.id, &network, timeout)).await?;
+        let subnets = self.wait_for_agent(|timeout| self.join_network(&network, timeout)).await?;
+        let network = Network { subnets, ..network };
         self.state().add_network(&request.id, network.clone())?;
         tracing::info!(network = network.name, id = request.id, "network created");
         Ok(())
     }
 
-    /// Registers the Docker network `id` as a user of its weft network.
+    /// Registers Docker as a user of a weft network, and returns its subnets.
     pub(crate) async fn join_network(
         &self,
-        id: &str,
-        network: &Network,
+        Network { name, subnets, isolation, .. }: &Network,
         timeout: Duration,
-    ) -> Result<(), AgentError> {
-        let request =
-            JoinNetwork { subnets: network.subnets.clone(), isolation: network.isolation };
-        self.agent.join(&network.name, &network_user(id), &request, timeout).await.map(drop)
+    ) -> Result<Vec<IpNet>, AgentError> {
+        let request = JoinNetwork {
+            subnets: subnets.clone(),
+            isolation: *isolation,
+            choose_subnet: subnets.is_empty(),
+        };
+        self.agent.join(name, NETWORK_USER, &request, timeout).await.map(|joined| joined.subnets)
     }
 
-    /// Returns the error for a missing `--subnet`, with the network's subnets or a free one.
-    async fn suggest_subnet(&self, id: &str, network: Network) -> anyhow::Error {
-        let known = self.agent.networks().await.unwrap_or_default();
-        if let Some(existing) = known.iter().find(|existing| existing.name == network.name) {
-            let flags: Vec<_> =
-                existing.subnets.iter().map(|net| format!("--subnet {net}")).collect();
-            return anyhow!(
-                "add {}, as on the other hosts in the network {}",
-                flags.join(" "),
-                network.name
-            );
-        }
-        // The agent refuses to create a network without subnets, and names a free one.
-        let network = Network { subnets: Vec::new(), ..network };
-        match self.join_network(id, &network, LOCAL_TIMEOUT).await {
-            Err(AgentError::NotFound(why)) => anyhow!("add --subnet: {why}"),
-            _ => anyhow!("add --subnet with an unused part of the pod CIDR"),
-        }
+    fn uses_network(&self, name: &str) -> bool {
+        self.state().networks().any(|(_, network)| network.name == name)
     }
 
     /// Forgets a network. Docker ignores errors here, so whatever the agent cannot do now is left
@@ -68,7 +60,11 @@ impl Driver {
             let Some(endpoint) = left else { break };
             self.release(&endpoint).await;
         }
-        match self.agent.leave(&network.name, &network_user(id), LOCAL_TIMEOUT).await {
+        let _users = self.users_lock.lock().await;
+        if self.uses_network(&network.name) {
+            return;
+        }
+        match self.agent.leave(&network.name, NETWORK_USER, LOCAL_TIMEOUT).await {
             Ok(()) => tracing::info!(network = network.name, id, "network deleted"),
             Err(error) => tracing::warn!(network = network.name, "will leave it later: {error}"),
         }

@@ -10,13 +10,22 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
+use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use weft_cni_shim::HostVeths;
 use weft_host::panics::contain_panic;
 
 use crate::driver::Driver;
-use crate::protocol::{DRIVER_NAME, DeleteNetwork, EndpointRequest, GATEWAY_KEY, RequestPool};
-use crate::validate;
+use crate::protocol::{
+    AddressRequest, DRIVER_NAME, DeleteNetwork, EndpointRequest, GATEWAY_KEY, PoolId,
+};
+use crate::validate::{self, AddressUse};
+
+/// The route through which a container sends IPv4 multicast datagrams and joins groups.
+const MULTICAST_ROUTE: &str = "224.0.0.0/4";
+/// The `RouteType` of a route without a next hop.
+const CONNECTED_ROUTE: u8 = 1;
 
 pub(crate) fn router(driver: Arc<Driver>) -> Router {
     Router::new().route("/{call}", post(handle)).with_state(driver)
@@ -49,7 +58,7 @@ async fn dispatch(driver: &Driver, call: &str, body: &[u8]) -> anyhow::Result<Op
     if matches!(call, "Plugin.Activate" | "IpamDriver.RequestPool" | "IpamDriver.RequestAddress") {
         driver.engine_called.store(true, Relaxed);
     }
-    let mut reply = json!({});
+    let (mut reply, checks_gateway) = (json!({}), driver.engine_checks_gateway.load(Relaxed));
     match call {
         "Plugin.Activate" => reply = json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
         "IpamDriver.GetCapabilities" => reply = json!({"RequiresMACAddress": true}),
@@ -60,10 +69,21 @@ async fn dispatch(driver: &Driver, call: &str, body: &[u8]) -> anyhow::Result<Op
             });
         }
         "IpamDriver.RequestPool" => {
-            reply = pool_reply(&parse(body)?, driver.engine_checks_gateway.load(Relaxed))?;
+            reply = pool_reply(validate::pool(&parse(body)?, rand::random())?, checks_gateway);
         }
         "IpamDriver.RequestAddress" => {
-            reply = json!({"Address": driver.request_address(&parse(body)?).await?});
+            let request: AddressRequest = parse(body)?;
+            let address = match validate::address(&request)? {
+                AddressUse::Endpoint(mac, wanted) => {
+                    driver.request_address(request.pool, mac, wanted).await?
+                }
+                // A bridge with this address as its gateway gets no route for the subnet.
+                AddressUse::Reserved(address) if checks_gateway => address.into(),
+                AddressUse::Reserved(address) => {
+                    IpNet::new(address, request.pool.subnet.prefix_len())?
+                }
+            };
+            reply = json!({"Address": address});
         }
         "IpamDriver.ReleaseAddress" => driver.release_address(&parse(body)?).await?,
         "NetworkDriver.GetCapabilities" => {
@@ -80,12 +100,19 @@ async fn dispatch(driver: &Driver, call: &str, body: &[u8]) -> anyhow::Result<Op
         // Without a gateway in this reply, Docker adds docker_gwbridge for egress traffic and
         // published ports.
         "NetworkDriver.Join" => {
-            let name = driver.join(&parse(body)?).await?;
+            let endpoint = driver.join(&parse(body)?).await?;
+            let name = HostVeths::peer_name(&endpoint.key());
             reply = json!({"InterfaceName": {"SrcName": name, "DstPrefix": "eth"}});
+            if endpoint.has_multicast_route {
+                reply["StaticRoutes"] =
+                    json!([{"Destination": MULTICAST_ROUTE, "RouteType": CONNECTED_ROUTE}]);
+            }
         }
         "NetworkDriver.Leave" => driver.leave(&parse::<EndpointRequest>(body)?.endpoint_id).await,
         "NetworkDriver.DeleteEndpoint" => {
-            driver.delete_endpoint(&parse::<EndpointRequest>(body)?.endpoint_id).await;
+            let id = parse::<EndpointRequest>(body)?.endpoint_id;
+            driver.expect_release(&id);
+            driver.delete_endpoint(&id).await;
         }
         "IpamDriver.ReleasePool"
         | "NetworkDriver.FreeNetwork"
@@ -108,14 +135,15 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
 ///
 /// Docker 28 and later request a gateway address only for other network drivers, so the driver
 /// rejects that request. Earlier versions get the pool `0.0.0.0/0`, which Docker's built-in drivers
-/// reject. The gateway field then carries the real subnet to `CreateNetwork`.
-fn pool_reply(request: &RequestPool, engine_checks_gateway: bool) -> anyhow::Result<Value> {
-    let subnet = validate::pool(request)?;
-    if engine_checks_gateway {
-        return Ok(json!({"PoolID": subnet, "Pool": subnet}));
+/// reject. The gateway field then carries the real subnet to `CreateNetwork`. A placeholder always gets
+/// `0.0.0.0/0`, because any other pool might overlap a route, and Docker would then request pools forever.
+fn pool_reply(id: PoolId, engine_checks_gateway: bool) -> Value {
+    let (subnet, id) = (id.subnet, id.to_string());
+    if engine_checks_gateway && !validate::is_placeholder(subnet) {
+        return json!({"PoolID": id, "Pool": subnet});
     }
-    let everything = if request.v6 { "::/0" } else { "0.0.0.0/0" };
-    Ok(json!({"PoolID": subnet, "Pool": everything, "Data": {GATEWAY_KEY: subnet}}))
+    let everything = if subnet.addr().is_ipv6() { "::/0" } else { "0.0.0.0/0" };
+    json!({"PoolID": id, "Pool": everything, "Data": {GATEWAY_KEY: subnet}})
 }
 
 #[cfg(test)]
@@ -125,10 +153,9 @@ mod tests {
 
     #[test]
     fn the_subnet_of_a_pool_returns_in_create_network() {
-        for (subnet, v6) in [("10.40.0.0/24", false), ("fd00::/64", true)] {
+        for subnet in ["10.40.0.0/24", "fd00::/64"] {
             for checks_gateway in [false, true] {
-                let request = RequestPool { pool: subnet.into(), v6, ..Default::default() };
-                let reply = pool_reply(&request, checks_gateway).unwrap();
+                let reply = pool_reply(subnet.to_owned().try_into().unwrap(), checks_gateway);
                 assert_eq!(reply["Pool"] == subnet, checks_gateway);
                 let data = json!({"Pool": reply["Pool"], "Gateway": reply["Data"][GATEWAY_KEY]});
                 let data: PoolData = serde_json::from_value(data).unwrap();

@@ -1,6 +1,8 @@
 //! The requests of Docker's remote network and IPAM driver protocols, with the fields in use.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
@@ -13,7 +15,7 @@ pub(crate) const DRIVER_NAME: &str = "weft";
 pub(crate) const DOCKER_OPTION_PREFIX: &str = "com.docker.";
 /// The option of `RequestAddress` with the endpoint's MAC.
 pub(crate) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
-/// The key of a pool's gateway, and the `RequestAddressType` of a request for it.
+/// The key of a pool's gateway.
 pub(crate) const GATEWAY_KEY: &str = "com.docker.network.gateway";
 
 /// Go encodes an empty map or slice as `null`.
@@ -36,13 +38,38 @@ pub(crate) struct RequestPool {
     pub v6: bool,
 }
 
+/// The ID of a pool, which Docker stores and repeats: `SUBNET`, or `SUBNET,RANGE` with `--ip-range`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct PoolId {
+    pub subnet: IpNet,
+    pub range: Option<IpNet>,
+}
+
+impl TryFrom<String> for PoolId {
+    type Error = ipnet::AddrParseError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Ok(match text.split_once(',') {
+            Some((subnet, range)) => Self { subnet: subnet.parse()?, range: Some(range.parse()?) },
+            None => Self { subnet: text.parse()?, range: None },
+        })
+    }
+}
+
+impl fmt::Display for PoolId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.subnet)?;
+        self.range.iter().try_for_each(|range| write!(f, ",{range}"))
+    }
+}
+
 /// `RequestAddress` and `ReleaseAddress`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct AddressRequest {
-    /// The driver uses a pool's subnet as its ID.
     #[serde(rename = "PoolID")]
-    pub pool: IpNet,
+    pub pool: PoolId,
     /// Empty if any address will do.
     #[serde(default)]
     pub address: String,
@@ -72,20 +99,28 @@ pub(crate) struct NetworkOptions {
     pub internal: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct PoolData {
     #[serde(default)]
     pub address_space: String,
-    pool: IpNet,
+    pub pool: IpNet,
     #[serde(default)]
-    gateway: Option<IpNet>,
+    pub gateway: Option<IpNet>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub aux_addresses: BTreeMap<String, IpNet>,
 }
 
 impl PoolData {
     /// Returns the subnet, which the reply to `RequestPool` may have passed as the gateway.
     pub(crate) fn subnet(&self) -> IpNet {
-        self.gateway.filter(|_| self.pool.prefix_len() == 0).unwrap_or(self.pool)
+        self.gateway.filter(|_| self.pool.prefix_len() == 0).map_or(self.pool, |it| it.trunc())
+    }
+
+    /// Returns the addresses of `--gateway` and `--aux-address`.
+    pub(crate) fn reserved(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.gateway.iter().chain(self.aux_addresses.values()).map(IpNet::addr);
+        all.filter(|address| *address != self.subnet().addr())
     }
 }
 

@@ -13,7 +13,7 @@ use weft_proto::api::{LeaseInfo, NetworkInfo};
 
 use crate::agent::{AgentError, LOCAL_TIMEOUT};
 use crate::driver::Driver;
-use crate::state::{Endpoint, Network, OWNER_PREFIX, network_user};
+use crate::state::{Endpoint, NETWORK_USER, Network, OWNER_PREFIX};
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a container may take from its first address to its endpoint.
@@ -25,6 +25,8 @@ pub(crate) async fn run(driver: Arc<Driver>) {
     loop {
         if driver.state().is_in_use() {
             let mut problems = Vec::new();
+            // Load the fast path for an agent that is not permitted to. There is usually no request.
+            let _ = weft_bpf::delegation::serve(&driver.run_dir);
             release_dead_endpoints(&driver).await;
             let reconciled = async {
                 reconcile_users(&driver, &mut node, &mut problems).await?;
@@ -69,13 +71,14 @@ async fn reconcile_users(
     };
     let _users = driver.users_lock.lock().await;
     let actual = driver.agent.networks().await?;
-    let desired = driver.state().networks().map(|(id, net)| (id.clone(), net.clone())).collect();
+    let desired =
+        driver.state().networks().map(|(_, net)| (net.name.clone(), net.clone())).collect();
     let (missing, stale) = plan_users(&desired, &actual, &node);
     // A user that is added first may be what keeps the network alive for its containers.
-    for id in missing {
-        let network = &desired[id];
-        match driver.join_network(id, network, LOCAL_TIMEOUT).await {
-            Ok(()) => tracing::info!(network = network.name, "joined the network again"),
+    for name in missing {
+        let network = &desired[name];
+        match driver.join_network(network, LOCAL_TIMEOUT).await {
+            Ok(_) => tracing::info!(network = network.name, "joined the network again"),
             Err(error @ AgentError::Unavailable(_)) => return Err(error),
             Err(error) => {
                 problems.push(format!("cannot join the network {}: {error}", network.name));
@@ -84,7 +87,9 @@ async fn reconcile_users(
     }
     for (name, user) in stale {
         match driver.agent.leave(name, user, LOCAL_TIMEOUT).await {
-            Ok(()) => tracing::info!(network = name, "left a network that Docker no longer has"),
+            Ok(()) => {
+                tracing::info!(network = name, user, "removed a user that Docker no longer needs");
+            }
             // Each attempt without a quorum would keep `docker network create` waiting.
             Err(error) => {
                 problems.push(format!("cannot leave the network {name} yet: {error}"));
@@ -97,8 +102,8 @@ async fn reconcile_users(
     Ok(())
 }
 
-/// Compares Docker's networks with this node's users in the ledger. Returns the IDs of the Docker
-/// networks that must be registered as users, and the stale users as (network name, user).
+/// Compares Docker's networks with this node's users in the ledger. Returns the names of the
+/// networks that lack the user, and the stale users as (network name, user).
 fn plan_users<'a>(
     desired: &'a BTreeMap<String, Network>,
     actual: &'a [NetworkInfo],
@@ -111,11 +116,11 @@ fn plan_users<'a>(
         stale.extend(own.map(|user| (network.name.as_str(), user.user.as_str())));
     }
     let mut missing = Vec::new();
-    for (id, network) in desired {
-        let wanted = (network.name.as_str(), &*network_user(id));
+    for name in desired.keys() {
+        let wanted = (name.as_str(), NETWORK_USER);
         match stale.iter().position(|present| *present == wanted) {
             Some(at) => drop(stale.remove(at)),
-            None => missing.push(id.as_str()),
+            None => missing.push(name.as_str()),
         }
     }
     (missing, stale)
@@ -167,11 +172,10 @@ mod tests {
     #[test]
     fn only_this_nodes_docker_users_are_reconciled() {
         let isolation = Isolation::Isolated;
-        let network = |name: &str| Network { name: name.into(), subnets: Vec::new(), isolation };
-        let desired = [("kept", "app"), ("lost", "app"), ("new", "db")];
-        let desired = desired.map(|(id, name)| (id.to_owned(), network(name))).into();
+        let network = |name: &str| (name.to_owned(), Network::new(name, Vec::new(), isolation));
+        let desired = ["app", "db"].map(network).into();
         let users =
-            [("n1", "docker-kept"), ("n1", "docker-gone"), ("n1", "podman"), ("n2", "docker-lost")];
+            [("n1", NETWORK_USER), ("n1", "docker-old"), ("n1", "podman"), ("n2", "docker-other")];
         let users = users.map(|(node, user)| NetworkUser { node: node.into(), user: user.into() });
         let actual = [NetworkInfo {
             name: "app".into(),
@@ -179,7 +183,7 @@ mod tests {
             isolation,
             users: users.into(),
         }];
-        let expected = (vec!["lost", "new"], vec![("app", "docker-gone")]);
+        let expected = (vec!["db"], vec![("app", "docker-old")]);
         assert_eq!(plan_users(&desired, &actual, "n1"), expected);
     }
 }

@@ -1,17 +1,14 @@
 //! The socket on which Docker finds the driver.
 
 use std::fs::{self, Permissions};
-use std::os::fd::{FromRawFd, RawFd};
+use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::{env, io};
 
 use anyhow::{Context, ensure};
 use weft_host::files;
-
-/// `SD_LISTEN_FDS_START`.
-const SYSTEMD_SOCKET_FD: RawFd = 3;
 
 /// Removes the socket file when it is dropped, unless the file belongs to systemd.
 pub(crate) struct PluginSocket {
@@ -20,11 +17,15 @@ pub(crate) struct PluginSocket {
 
 impl PluginSocket {
     /// Takes the socket that systemd passed, or else listens at `path`.
-    pub(crate) fn open(path: &Path) -> anyhow::Result<(tokio::net::UnixListener, Self)> {
-        let (listener, own_file) = match inherit()? {
-            Some(listener) => (listener, None),
+    pub(crate) fn open(
+        inherited: Option<OwnedFd>,
+        path: &Path,
+    ) -> anyhow::Result<(tokio::net::UnixListener, Self)> {
+        let (listener, own_file) = match inherited {
+            Some(fd) => (UnixListener::from(fd), None),
             None => (bind(path)?, Some(path.to_owned())),
         };
+        listener.local_addr().context("the descriptor from systemd is not a Unix socket")?;
         listener.set_nonblocking(true)?;
         Ok((tokio::net::UnixListener::from_std(listener)?, Self { own_file }))
     }
@@ -36,20 +37,6 @@ impl Drop for PluginSocket {
             let _ = fs::remove_file(path);
         }
     }
-}
-
-#[expect(unsafe_code, reason = "systemd passes the socket as a descriptor number")]
-fn inherit() -> anyhow::Result<Option<UnixListener>> {
-    if env::var("LISTEN_PID").ok() != Some(std::process::id().to_string()) {
-        return Ok(None);
-    }
-    let count = env::var("LISTEN_FDS").unwrap_or_default();
-    ensure!(count == "1", "LISTEN_FDS is {count:?}, but the driver needs exactly one socket");
-    // SAFETY: LISTEN_PID and LISTEN_FDS say that this descriptor was passed to this process, and
-    // this function is called once.
-    let listener = unsafe { UnixListener::from_raw_fd(SYSTEMD_SOCKET_FD) };
-    listener.local_addr().context("the descriptor from systemd is not a Unix socket")?;
-    Ok(Some(listener))
 }
 
 fn bind(path: &Path) -> anyhow::Result<UnixListener> {

@@ -12,6 +12,7 @@ use anyhow::Context;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_host::files;
+use weft_proto::api::dns::NameView;
 use weft_proto::api::named_networks::Isolation;
 use weft_proto::attachment::AttachmentKey;
 
@@ -19,19 +20,35 @@ const NETWORKS_FILE: &str = "docker.json";
 const ENDPOINTS_FILE: &str = "docker-endpoints.json";
 /// Prefix of the driver's users of a network, and of the container IDs in its leases.
 pub(crate) const OWNER_PREFIX: &str = "docker-";
+/// The one user that stands for all of this host's Docker networks in a weft network. So a network can be
+/// removed and created again without a quorum. Earlier versions have a user for each Docker network.
+pub(crate) const NETWORK_USER: &str = "docker-engine";
 
 /// A Docker network with the driver `weft`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Network {
-    /// `-o name`.
+    /// `-o name`, or a name that is derived from the subnet.
     pub name: String,
+    /// `--subnet`, or what the agent has chosen. It is empty if the driver does not know that choice.
     pub subnets: Vec<IpNet>,
     pub isolation: Isolation,
+    /// The pool that Docker knows instead of a subnet that the agent has chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placeholder: Option<IpNet>,
+    /// `--gateway` and `--aux-address`, which no container gets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reserved: Vec<IpAddr>,
 }
 
-/// Returns the user name with which a Docker network is registered in its weft network.
-pub(crate) fn network_user(network_id: &str) -> String {
-    format!("{OWNER_PREFIX}{}", short_id(network_id))
+impl Network {
+    pub(crate) fn new(name: &str, subnets: Vec<IpNet>, isolation: Isolation) -> Self {
+        Self { name: name.to_owned(), subnets, isolation, placeholder: None, reserved: Vec::new() }
+    }
+
+    /// Returns true if Docker requests this network's addresses from this pool.
+    pub(crate) fn has_pool(&self, pool: IpNet) -> bool {
+        self.placeholder.map_or(self.subnets.contains(&pool), |own| own == pool)
+    }
 }
 
 /// Abbreviates an ID as Docker does.
@@ -54,6 +71,15 @@ pub(crate) struct Endpoint {
     pub sandbox: Option<PathBuf>,
     /// The container's DNS names in this network.
     pub names: Vec<String>,
+    /// The names that only this container sees.
+    #[serde(default)]
+    pub view: NameView,
+    /// Whether the container sends multicast datagrams through this interface.
+    #[serde(default)]
+    pub has_multicast_route: bool,
+    /// Whether the agent forwards multicast in the network.
+    #[serde(default)]
+    pub offers_multicast: bool,
     /// When this run of the driver created or loaded the record.
     #[serde(skip, default = "Instant::now")]
     pub since: Instant,
@@ -69,6 +95,9 @@ impl Endpoint {
             id: None,
             sandbox: None,
             names: Vec::new(),
+            view: NameView::default(),
+            has_multicast_route: false,
+            offers_multicast: false,
             since: Instant::now(),
         }
     }
@@ -212,7 +241,7 @@ mod tests {
 
     fn network() -> Network {
         let subnets = vec!["10.40.0.0/24".parse().unwrap()];
-        Network { name: "app".into(), subnets, isolation: Isolation::Isolated }
+        Network::new("app", subnets, Isolation::Isolated)
     }
 
     #[test]
@@ -231,6 +260,19 @@ mod tests {
         assert_eq!((load().network("n"), load().endpoints()), (Some(&network()), &[][..]));
         fs::write(dir.path().join("state").join(NETWORKS_FILE), "{").unwrap();
         assert!(!load().is_in_use());
+    }
+
+    #[test]
+    fn the_files_of_the_first_released_driver_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let networks = r#"{"n":{"name":"app","subnets":["10.40.0.0/24"],"isolation":"isolated"}}"#;
+        let endpoints = r#"[{"lease_id":"docker-01","network_id":"n","mac":[2,0,0,0,0,7],
+            "addresses":["10.40.0.2"],"id":"e","sandbox":"/run/docker/netns/a","names":["db"]}]"#;
+        fs::write(dir.path().join(NETWORKS_FILE), networks).unwrap();
+        fs::write(dir.path().join(ENDPOINTS_FILE), endpoints).unwrap();
+        let state = State::load(dir.path(), dir.path());
+        assert_eq!(state.network("n"), Some(&network()));
+        assert_eq!(state.endpoint("e").unwrap().names, ["db"]);
     }
 
     #[test]

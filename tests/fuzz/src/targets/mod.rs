@@ -67,6 +67,8 @@ pub(crate) const ALL: &[Target] = &[
     target("bgp", weft_bgp::fuzz::bgp_stream, weft_bgp::fuzz::bgp_seeds),
     target("bfd", weft_bgp::fuzz::bfd_packets, weft_bgp::fuzz::bfd_seeds),
     target("dns", dns::response, dns::responses),
+    target("resolver", weft_resolver::fuzz::query, weft_resolver::fuzz::query_seeds),
+    target("docker_plugin", weft_driver::fuzz::request, weft_driver::fuzz::request_seeds),
     target("igmp_mld", weft_multicast::fuzz::report, weft_multicast::fuzz::report_seeds),
     target("election", weft_layer2::fuzz::election_frames, weft_layer2::fuzz::election_seeds),
     target("services", weft_services::fuzz::objects, weft_services::fuzz::object_seeds),

@@ -12,7 +12,7 @@ use crate::fast_path::wait_programs;
 use crate::networks::leases;
 
 const DUAL_STACK: &str = "10.32.0.0/12,fd00:32::/48";
-const BOTH_DRIVERS: &str = "-d weft --ipam-driver weft";
+pub(super) const BOTH_DRIVERS: &str = "-d weft --ipam-driver weft";
 
 const COMPOSE_FILE: &str = "
 name: shop
@@ -41,7 +41,7 @@ fn wait_no_networks(node: &Node) -> Result {
     wait_until(what, 2 * WAIT_TIMEOUT, || Ok(networks(node)?.is_empty())).map(drop)
 }
 
-fn expect_error(result: Result<String>, text: &str) -> Result {
+pub(super) fn expect_error(result: Result<String>, text: &str) -> Result {
     match result.map_err(|error| format!("{error:#}")) {
         // The error starts with the command, which may contain the text too.
         Err(error) if error.split_once("daemon:").is_some_and(|(_, why)| why.contains(text)) => {
@@ -161,13 +161,9 @@ fn mistakes_change_nothing_and_ipv6_works() -> Result {
     for (flags, text) in [
         ("-d weft -o name=new --subnet 10.46.1.0/24".to_owned(), "add --ipam-driver weft"),
         ("--ipam-driver weft --subnet 10.46.1.0/24".to_owned(), other_driver),
-        (format!("{BOTH_DRIVERS} --subnet 10.46.1.0/24"), "add -o name="),
-        (format!("{BOTH_DRIVERS} -o name=new"), " free"),
-        (app.clone(), "add --subnet 10.46.0.0/24 --subnet fd00:32:0:1::/64"),
+        (BOTH_DRIVERS.to_owned(), "add -o name="),
+        (format!("{BOTH_DRIVERS} --subnet 10.46.0.0/24"), "of the network `app`"),
         (format!("{valid} -o vlan=7"), "unknown option"),
-        (format!("{valid} --ip-range 10.46.1.0/25"), "--ip-range is not"),
-        (format!("{valid} --aux-address host=10.46.1.5"), "--aux-address is not"),
-        (format!("{valid} --gateway 10.46.1.1"), "--gateway is not"),
         (format!("{valid} --ipv6"), "--ipv6 needs a --subnet"),
         (format!("{BOTH_DRIVERS} -o name=new --subnet 10.46.0.0/23"), "overlap"),
         (format!("{BOTH_DRIVERS} -o name=new --subnet 192.168.7.0/24"), "10.32.0.0/12"),
