@@ -7,6 +7,8 @@ use anyhow::{Context, Result, ensure};
 use weft_lab::netns::Netns;
 
 use super::{ENGINE_TIMEOUT, Host, IMAGE};
+use crate::dns_client::DnsClient;
+use crate::services::echo::Transport;
 use crate::wait_until;
 
 impl Host {
@@ -87,6 +89,12 @@ impl Host {
         let pid = self.inspect(container, "{{.State.Pid}}")?.parse()?;
         ensure!(pid != 0, "container {container} is not running");
         self.netns_of(pid)
+    }
+
+    /// Connects to Docker's DNS server from a running container.
+    pub fn dns_client(&self, container: &str) -> Result<DnsClient> {
+        let server = IpAddr::from([127, 0, 0, 11]);
+        self.container_netns(container)?.run(|| DnsClient::open(Transport::Udp, server))?
     }
 
     /// Connects from a Docker container to a name or an address, and returns the hostname with which

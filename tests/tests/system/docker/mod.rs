@@ -1,5 +1,7 @@
 //! Docker, podman 5 and Nomad on real container hosts.
 
+mod bridge_parity;
+mod differential;
 mod driver;
 mod faults;
 mod hosts;

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use weft_proto::Family;
 use weft_testkit::TempDir;
 use weft_tests::engines::{ENGINE_TIMEOUT, Host, IMAGE};
 use weft_tests::stream::SteadyStream;
@@ -13,6 +14,7 @@ use weft_tests::{Cluster, Result, binaries, manifest, wait_until};
 
 const PACKAGE: &str = "/srv/weft.deb";
 const MAX_COMMANDS_PER_HOST: usize = 4;
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(5);
 const ALWAYS: [&str; 4] = ["--network", "app", "--restart", "always"];
 
 /// Boots a host on each node, and puts the package at [`PACKAGE`].
@@ -86,7 +88,46 @@ fn the_quick_start_connects_a_compose_application_to_its_database() -> Result {
     for host in &hosts {
         wait_until("the status OK", ENGINE_TIMEOUT, || host.sh("agent status").map(|_| true))?;
     }
-    Ok(())
+    check_lookups_during_an_upgrade(&hosts[0])?;
+    check_renamed_host(&hosts[0], &database)
+}
+
+/// Reinstalls the package, while `shop-web-1` keeps resolving a name on the other host.
+fn check_lookups_during_an_upgrade(host: &Host) -> Result {
+    let mut dns = host.dns_client("shop-web-1")?;
+    let mut look_up = || -> Result {
+        ensure!(dns.resolve("db.", Family::V4)?.len() == 1, "db has no address");
+        Ok(())
+    };
+    let before = unit_property(host, "weft-driver", "MainPID")?;
+    std::thread::scope(|scope| {
+        let upgrade = scope.spawn(|| {
+            host.sh(&format!("dpkg --install {PACKAGE}"))?;
+            wait_until("the status OK", ENGINE_TIMEOUT, || host.sh("agent status").map(|_| true))
+        });
+        while !upgrade.is_finished() {
+            look_up()?;
+            std::thread::sleep(LOOKUP_INTERVAL);
+        }
+        upgrade.join().ok().context("the upgrade panicked")?
+    })?;
+    ensure!(unit_property(host, "weft-driver", "MainPID")? != before);
+    look_up()?;
+    // systemd must not keep the sockets of a driver that has stopped for good.
+    host.sh("systemctl stop weft-driver.socket weft-driver")?;
+    let tables = || host.container_netns("shop-web-1")?.exec(&["nft", "list", "tables"]);
+    wait_until("Docker's DNS to take over", ENGINE_TIMEOUT, || Ok(!tables()?.contains("weft")))?;
+    host.sh("systemctl start weft-driver").map(drop)
+}
+
+fn check_renamed_host(host: &Host, database: &str) -> Result {
+    let name = host.sh("hostname")?;
+    host.sh("hostname renamed; systemctl restart weft")?;
+    wait_until("the agent to keep its name", ENGINE_TIMEOUT, || {
+        let status: serde_json::Value = serde_json::from_str(&host.sh("agent status -o json")?)?;
+        Ok(status["node"]["name"] == name.as_str())
+    })?;
+    host.wait_answer("shop-web-1", "db", 80, database)
 }
 
 fn unit_property(host: &Host, unit: &str, property: &str) -> Result<String> {
