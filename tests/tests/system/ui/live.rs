@@ -28,12 +28,15 @@ fn shows_a_failed_tunnel_and_a_dead_node() -> Result {
     page.click("nav a", "Matrix")?;
     page.wait_text(N1_TO_N2_CELL, &["OK", " ms, 0% loss"])?;
 
-    drop_between(&cluster, &[(1, 2, "udp dport 6784")])?;
+    // The relays are cut off too. Otherwise a detour may replace `failing` between two updates.
+    let cuts = [1, 3, 4].map(|from| (from, 2, "udp dport 6784"));
+    drop_between(&cluster, &cuts)?;
     let seen = wait_until("the cell to change", WAIT_TIMEOUT, || {
         Ok(!page.texts(N1_TO_N2_CELL)?[0].contains("OK"))
     })?;
     let failing = seen + page.wait_text(N1_TO_N2_CELL, &["✕ failing"])?;
     println!("a tunnel fails: loss after {seen:.1?}, `failing` after {failing:.1?}");
+    drop_between(&cluster, &cuts[..1])?;
     let via = format!("via n{}", wait_detour(&cluster, 1, 2)?);
     println!("a detour: {:.1?}", page.wait_text(N1_TO_N2_CELL, &[&via])?);
     page.click("nav a", "Nodes")?;
