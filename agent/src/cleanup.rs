@@ -270,6 +270,9 @@ const DELETE_CONDITION: &str =
 /// Removes weft's annotations and condition from the Node. Returns a description of what was
 /// removed, or the reason why the Node could not be checked or updated.
 fn clean_node_object(config: &Config) -> Result<Option<String>, String> {
+    if config.kubernetes.is_external {
+        return Ok(None);
+    }
     let text = |e: &dyn std::fmt::Display| e.to_string();
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| text(&e))?;

@@ -26,7 +26,7 @@ use weft_pods::leave::has_leave_marker;
 use weft_pods::{own_address, policy, sweep};
 use weft_proto::id::NodeId;
 use weft_proto::names;
-use weft_proto::wire::v1::VERSION_CAPABILITIES;
+use weft_proto::wire::v1::{EXTERNAL_CAPABILITY, VERSION_CAPABILITIES};
 use weft_takeover::{TakeoverRecord, coordination};
 
 pub(crate) fn dataplane_config(
@@ -78,6 +78,8 @@ pub(crate) fn mesh_config(
     // is read, peers are not checked against any ranges.
     let ranges = if has_raft_log(&config.state_dir) { Vec::new() } else { config.ranges.clone() };
     let underlay = nat::initial_addresses(config, identity.node(), underlay);
+    let mut capabilities = VERSION_CAPABILITIES.to_vec();
+    capabilities.extend(config.kubernetes.is_external.then_some(EXTERNAL_CAPABILITY));
     MeshConfig {
         bind: SocketAddr::from((Ipv6Addr::UNSPECIFIED, config.mesh_port)),
         identity,
@@ -89,7 +91,7 @@ pub(crate) fn mesh_config(
         targets: boot.targets.clone(),
         conn_limit: config.conn_limit,
         underlay,
-        software: format!("{}+{}", env!("CARGO_PKG_VERSION"), VERSION_CAPABILITIES.join(".")),
+        software: format!("{}+{}", env!("CARGO_PKG_VERSION"), capabilities.join(".")),
         mtu,
         quarantine: config.quarantine,
         duplicate: duplicate::load_marker(&config.state_dir),

@@ -46,6 +46,7 @@ cp deploy/alerts.yaml "$out/weft-alerts.yaml"
         "$out/weft-alerts.yaml"
 
 cp deploy/crds.yaml "$out/weft-crds.yaml"
+cp deploy/external-host.yaml "$out/weft-external-host.yaml"
 cp deploy/dashboard.json "$out/weft-dashboard.json"
 
 pack_kubectl_plugin() { # OS-ARCH BIN_DIR

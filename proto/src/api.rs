@@ -482,6 +482,9 @@ pub struct MemberStatus {
     /// check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel_answers: Option<bool>,
+    /// Whether the member is an external host, which has no Node in Kubernetes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub external: bool,
 }
 
 impl MemberStatus {

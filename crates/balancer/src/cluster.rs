@@ -119,7 +119,8 @@ impl ClusterObserver {
         let (previous, mut members) = (std::mem::take(&mut self.transitions), BTreeMap::new());
         let (states, mut failed) = (self.liveness.subscribe().borrow().clone(), BTreeSet::new());
         let known = std::mem::take(&mut self.capabilities);
-        for (node, info) in ledger.members() {
+        // To the load balancer, an external host is an ordinary client.
+        for (node, info) in ledger.members().filter(|(node, _)| !view.is_external(*node)) {
             let is_alive = view.is_alive(node);
             let since = previous
                 .get(&node)

@@ -4,6 +4,7 @@
 mod canary;
 mod env;
 mod error;
+mod external_host;
 pub mod fingerprint;
 mod fixed_addresses;
 pub mod keys;
@@ -49,6 +50,7 @@ pub use value::{
 };
 pub use vars::{VARS, Var, var};
 
+use external_host::KubernetesMode;
 use reader::Reader;
 use weft_proto::settings::{EncryptionMode, Takeover, UnknownPods};
 
@@ -251,6 +253,8 @@ pub struct Config {
 pub struct Kubernetes {
     /// If false, the agent does not look for an API server.
     pub enabled: bool,
+    /// Whether this host joins the cluster's network without a Node, and only reads from the API server.
+    pub is_external: bool,
     /// Path of a kubeconfig file with the server address and credentials.
     pub kubeconfig: Option<PathBuf>,
     /// API server URL, which overrides the address from any other source.
@@ -292,6 +296,7 @@ impl Config {
     pub fn parse(env: &dyn Env, flags: &Flags) -> Result<Self, ConfigErrors> {
         let mut reader = Reader::new(env, flags);
         let config = read_config(&mut reader);
+        reader.errors.extend(external_host::find_conflicts(&config));
         if reader.errors.is_empty() { Ok(config) } else { Err(ConfigErrors(reader.errors)) }
     }
 
@@ -419,6 +424,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
     let optional_dir =
         |text: &str| if text.is_empty() { Ok(None) } else { value::absolute_path(text).map(Some) };
 
+    let kubernetes_mode = KubernetesMode::read(r);
     let ranges = r.get("IPALLOC_RANGE", Vec::new(), value::ranges);
     for net in ranges.iter().filter(|net| !is_private(net)) {
         r.warnings.push(format!(
@@ -575,7 +581,8 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         old_cni_bin_dir: r.get("OLD_CNI_BIN_DIR", None, optional_dir),
         cni_cache_dir: r.get("CNI_CACHE_DIR", PathBuf::new(), value::absolute_path),
         kubernetes: Kubernetes {
-            enabled: r.keyword("KUBERNETES", AUTO),
+            enabled: kubernetes_mode != KubernetesMode::Off,
+            is_external: kubernetes_mode == KubernetesMode::External,
             kubeconfig: r.get("KUBECONFIG", None, optional_dir),
             server: r.get("KUBE_APISERVER", None, |text| value::api_server(text).map(Some)),
             service_host: r

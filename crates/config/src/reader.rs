@@ -9,6 +9,8 @@ use super::{EffectiveValue, Flags, Source, misleading, words};
 pub(super) struct Reader<'a> {
     pub(super) env: &'a dyn Env,
     pub(super) flags: &'a Flags,
+    /// Defaults that replace those of [`VARS`], by variable name.
+    pub(super) defaults: &'static [(&'static str, &'static str)],
     pub(super) values: Vec<EffectiveValue>,
     pub(super) errors: Vec<ConfigError>,
     pub(super) warnings: Vec<String>,
@@ -16,7 +18,14 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(env: &'a dyn Env, flags: &'a Flags) -> Self {
-        Self { env, flags, values: Vec::new(), errors: Vec::new(), warnings: Vec::new() }
+        Self {
+            env,
+            flags,
+            defaults: &[],
+            values: Vec::new(),
+            errors: Vec::new(),
+            warnings: Vec::new(),
+        }
     }
 
     /// Returns a variable's unparsed value and its source, or `None` if it is not set.
@@ -55,7 +64,10 @@ impl<'a> Reader<'a> {
         let given = self.raw_value(var);
         let (typed, source) = match &given {
             Some((text, source)) => (text.as_str(), source.clone()),
-            None => (var.default, Source::Default),
+            None => {
+                let replacement = self.defaults.iter().find(|(variable, _)| *variable == name);
+                (replacement.map_or(var.default, |(_, default)| default), Source::Default)
+            }
         };
         let text = if var.secret { typed } else { words::bare_value(typed) };
         let text = words::match_keyword(text, var.words).unwrap_or(text);

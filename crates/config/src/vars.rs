@@ -511,13 +511,14 @@ pub const VARS: &[Var] = &[
         "the directory in which container runtimes record which container owns which \
              interface; used only with TAKEOVER",
     ),
-    Var::new(API_SERVER, "KUBERNETES", "auto", "auto or off")
-        .words(AUTO)
+    Var::new(API_SERVER, "KUBERNETES", "auto", "auto, external or off")
+        .words(&["auto", "external", "off"])
         .example("off")
         .help("whether to use the API server")
         .details(
             "`auto`: if KUBECONFIG is set, or the agent runs in a pod with a service account. A \
-             node that was part of a Kubernetes cluster needs `off` to run without Kubernetes.",
+             node that was part of a Kubernetes cluster needs `off` to run without Kubernetes. \
+             `external`: join the cluster's network from a host that is not a Node.",
         ),
     Var::new(API_SERVER, "KUBECONFIG", "", DIR)
         .example("/etc/kubernetes/weft.conf")

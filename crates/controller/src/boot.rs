@@ -22,13 +22,14 @@ use weft_kube::cache::Store;
 use weft_kube::departed::DepartureTracker;
 use weft_kube::events::Emitter;
 use weft_kube::record::VersionedRecord;
-use weft_kube::{Kube, KubeError, contacts, node, proxy, timing};
+use weft_kube::{Kube, KubeError, contacts, node, proxy};
 use weft_overlay::peers::PeerCache;
 use weft_proto::api::Condition;
 use weft_proto::id::NodeId;
 
-use crate::conditions;
+use crate::blocker::{Blocker, Retries};
 use crate::context::{BootstrapClaim, KubeContext, local_addresses};
+use crate::{conditions, external_host};
 
 /// Interval between checks for an address overlap that blocks startup.
 const OVERLAP_POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -194,17 +195,16 @@ pub async fn boot_as_observer(
     let store = Store::open(&config.state_dir);
     kube.set_fallback_endpoints(&store.get().endpoints);
     let member = is_member(config, me, &store).await?;
-    let mut backoff = timing::StartupBackoff::default();
+    let mut retries = Retries::new(&kube);
     loop {
         match try_as_observer(config, &kube, &store, member).await {
             Ok(known) => {
                 show(None);
                 return Ok(build_params(config, kube, store, known));
             }
-            Err(Blocker { problem, operation, connect_failed }) => {
-                show(Some(problem));
-                let delay = backoff.next_delay(operation, connect_failed, rand::random());
-                tokio::time::sleep(delay.max(kube.retry_after())).await;
+            Err(blocker) => {
+                show(Some(blocker.problem.clone()));
+                retries.wait(&blocker).await;
             }
         }
     }
@@ -294,7 +294,8 @@ fn from_cache(config: &Config, store: &Store, member: bool) -> Option<JoinInfo> 
     enough.then(|| JoinInfo {
         keys: keys.clone(),
         // A member never bootstraps, and keeps its existing Raft seat.
-        bootstrap_role: (!has_static_peers(config)).then_some(BootstrapMode::Observer),
+        bootstrap_role: (config.kubernetes.is_external || !has_static_peers(config))
+            .then_some(BootstrapMode::Observer),
         contacts: cache.contacts.clone(),
         claim: None,
     })
@@ -344,43 +345,33 @@ async fn fetch_join_info(
     checks: HostChecks,
 ) -> JoinInfo {
     let mut tracker = RecordTracker::default();
-    let mut backoff = timing::StartupBackoff::default();
+    let mut retries = Retries::new(kube);
     loop {
-        let Blocker { problem, operation, connect_failed } =
-            match try_fetch_join_info(config, me, kube, store, &mut tracker, checks).await {
-                Ok(known) => return known,
-                Err(wait) => wait,
-            };
-        show_wait(waits, problem);
-        let delay = backoff.next_delay(operation, connect_failed, rand::random());
-        tokio::time::sleep(delay.max(kube.retry_after())).await;
-    }
-}
-
-/// The reason why a first start is blocked.
-struct Blocker {
-    problem: Condition,
-    /// The request that the API server did not answer.
-    operation: &'static str,
-    /// True if nothing is listening at the API server's address.
-    connect_failed: bool,
-}
-
-impl Blocker {
-    fn from_error(kube: &Kube, what: &'static str, error: &KubeError) -> Self {
-        let connect_failed = matches!(error, KubeError::ConnectFailed(_));
-        Self {
-            problem: conditions::startup_blocked(kube, what, error),
-            operation: what,
-            connect_failed,
+        let attempt = if config.kubernetes.is_external {
+            try_as_external_host(config, kube, store).await
+        } else {
+            try_fetch_join_info(config, me, kube, store, &mut tracker, checks).await
+        };
+        match attempt {
+            Ok(known) => return known,
+            Err(blocker) => retries.report_and_wait(blocker, waits).await,
         }
     }
 }
 
-impl From<Condition> for Blocker {
-    fn from(problem: Condition) -> Self {
-        Self { problem, operation: "", connect_failed: false }
+async fn try_as_external_host(
+    config: &Config,
+    kube: &Kube,
+    store: &Store,
+) -> Result<JoinInfo, Blocker> {
+    let contacts = external_host::find_contacts(config, kube).await?;
+    update_cache(store, |cache| cache.contacts.clone_from(&contacts));
+    let mut keys = config.password.clone();
+    if keys.is_empty() {
+        keys = external_host::read_keys(kube).await?;
+        update_cache(store, |cache| cache.keys.clone_from(&keys));
     }
+    Ok(JoinInfo { keys, bootstrap_role: Some(BootstrapMode::Observer), contacts, claim: None })
 }
 
 async fn try_fetch_join_info(

@@ -5,10 +5,13 @@
 //! state. [`Controller`] runs the background tasks.
 
 mod apiserver_fallback;
+mod blocker;
 mod boot;
+mod cluster_change;
 mod conditions;
 mod context;
 pub mod departures;
+pub mod external_host;
 mod handles;
 mod missing_agents;
 mod node_lifetimes;
@@ -36,6 +39,10 @@ pub use handles::Controller;
 pub fn add_tasks(controller: Controller, tasks: &mut PendingTasks) {
     let controller = Arc::new(controller);
     tasks.add(round::run(controller.clone()));
+    // The other tasks write to the API server.
+    if controller.config.kubernetes.is_external {
+        return;
+    }
     tasks.add(departures::run(controller.clone()));
     tasks.add(missing_agents::run(controller.clone()));
     tasks.add(publish_events::run(controller));

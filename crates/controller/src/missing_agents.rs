@@ -22,7 +22,7 @@ impl Controller {
         let (view, ledger) = (self.mesh.view(), self.consensus.ledger());
         ledger.member(self.me)?;
         let mut members = Members::default();
-        for (node, member) in ledger.members() {
+        for (node, member) in ledger.members().filter(|(node, _)| !view.is_external(*node)) {
             if node == self.me || view.is_alive(node) {
                 members.alive.insert(node);
             } else {

@@ -108,6 +108,9 @@ pub(crate) async fn reconcile(
     ready: bool,
     cluster: Option<ClusterId>,
 ) -> Result<(), KubeError> {
+    if controller.config.kubernetes.is_external {
+        return Ok(());
+    }
     let kube = &ctx.kube;
     let Some(own) = kube.own_node().await? else {
         controller.conditions.set(Reason::NodeMissing, Some(conditions::node_missing(kube)));

@@ -16,15 +16,15 @@ use weft_health::startup::{StartupConditions, show_wait};
 use weft_ipam::Ledger;
 use weft_kube::bootstrap::Record;
 use weft_kube::cache::Store;
-use weft_kube::{Kube, KubeError, proxy, timing};
+use weft_kube::{Kube, KubeError, proxy};
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::ledger::format_ranges;
 use weft_proto::names::DEFAULT_RANGE;
 use weft_proto::settings::Takeover;
 
+use crate::blocker::{Blocker, Retries};
 use crate::boot::{HostChecks, has_static_peers};
-use crate::conditions;
 
 /// How long a first start waits for kube-proxy, whose pod starts at the same time as the agent's.
 const KUBE_PROXY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -76,17 +76,14 @@ pub async fn adopt_from_kubernetes(
     checks: HostChecks,
 ) {
     kube.set_fallback_endpoints(&Store::open(&config.state_dir).get().endpoints);
-    let mut backoff = timing::StartupBackoff::default();
+    let mut retries = Retries::new(kube);
     loop {
         match discover_with_retries(config, kube, waits, checks).await {
             Ok(Some(discovered)) => return adopt(config, discovered),
             Ok(None) => return tracing::info!("Kubernetes names no pod CIDR; using the default"),
             Err(error) => {
-                const WHAT: &str = "the pod CIDR";
-                show_wait(waits, conditions::startup_blocked(kube, WHAT, &error));
-                let connect_failed = matches!(error, KubeError::ConnectFailed(_));
-                let delay = backoff.next_delay(WHAT, connect_failed, rand::random());
-                tokio::time::sleep(delay.max(kube.retry_after())).await;
+                let blocker = Blocker::from_error(kube, "the pod CIDR", &error);
+                retries.report_and_wait(blocker, waits).await;
             }
         }
     }

@@ -282,9 +282,9 @@ fn stagger_delay(controller: &Controller) -> Duration {
     let (ledger, view) = (controller.consensus.ledger(), controller.mesh.view());
     let age = |node| ledger.member(node).map(|member| member.joined_at);
     let own = age(controller.me);
-    let before = ledger
-        .members()
-        .filter(|(node, member)| Some(member.joined_at) < own && view.is_alive(*node));
+    let before = ledger.members().filter(|(node, member)| {
+        Some(member.joined_at) < own && view.is_alive(*node) && !view.is_external(*node)
+    });
     STAGGER_DELAY * u32::try_from(before.count()).unwrap_or(u32::MAX).min(1 << 16)
 }
 

@@ -8,8 +8,6 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use weft_cluster::consensus::BootstrapMode;
-use weft_cluster::leases::own_key;
-use weft_cluster::state_dir::archive;
 use weft_config::ServiceProxyMode;
 use weft_host::aligned_timer;
 use weft_kube::bootstrap::{BootstrapCandidate, BootstrapStep, Record};
@@ -26,9 +24,10 @@ use weft_proto::ledger::format_ranges;
 use weft_proto::wire::v1::{Failure, NodeRecord};
 
 use crate::boot::{RecordTracker, mountinfo};
+use crate::cluster_change::{has_moved, leave_cluster, resolve_cluster_mismatch};
 use crate::context::KubeContext;
 use crate::handles::Controller;
-use crate::{apiserver_fallback, conditions, own_node, pod_cidr};
+use crate::{apiserver_fallback, conditions, external_host, own_node, pod_cidr};
 
 /// Interval between checks for local changes that trigger an immediate reconciliation with the API
 /// server.
@@ -95,6 +94,8 @@ pub(crate) async fn run(controller: Arc<Controller>) {
             .filter(|t| !controller.config.peers.contains(t))
             .collect(),
         keys: ctx.store.get().keys.clone(),
+        // An external host never changes clusters by itself, so it does not need the UID.
+        uid_confirmed: controller.config.kubernetes.is_external,
         ..State::default()
     };
     let (mut failures, mut unjoined_rounds) = (0, 0);
@@ -354,6 +355,13 @@ async fn sync_record(
             ctx.update_cache(move |cache| cache.origin = Some(uid.clone())).await;
         }
     }
+    if controller.config.kubernetes.is_external && step != BootstrapStep::Follow {
+        ctx.unconfirmed.store(true, Ordering::Relaxed);
+        let differs = matches!(step, BootstrapStep::ClusterMismatch(_));
+        let condition = differs.then(|| external_host::cluster_differs(kube));
+        controller.conditions.set(Reason::ClusterDiffers, condition);
+        return Ok(());
+    }
     // Record a cluster only in the Kubernetes cluster that it belongs to.
     let elsewhere = match (&step, local.cluster) {
         (BootstrapStep::Create(_) | BootstrapStep::Replace(_), Some(mine)) => {
@@ -586,77 +594,6 @@ async fn discover_peers(
         set_targets(controller, state, &desired);
     }
     Ok(())
-}
-
-/// Returns `Some(true)` if this is a different Kubernetes cluster than the one in which this node
-/// became a member, and it has a Node for this node.
-///
-/// Returns `None` if the server does not report its identity now, or is a different cluster without
-/// such a Node. A server that has lost its data looks like that, and must not cause a weft cluster
-/// to be abandoned. A node has not moved if it never knew its Kubernetes cluster, or if its Node is
-/// annotated to join the cluster that it is already in.
-async fn has_moved(ctx: &KubeContext, mine: ClusterId) -> Option<bool> {
-    let uid = ctx.store.get().origin.clone();
-    let Some(uid) = uid else { return Some(false) };
-    if ctx.kube.kubernetes_uid().await? == uid {
-        return Some(false);
-    }
-    ctx.kube.own_node().await.ok()?.map(|node| node.requested_cluster() != Some(mine))
-}
-
-/// Handles a cluster record (the `weft` ConfigMap) that names another weft cluster.
-///
-/// A node leaves its own cluster, once no pod needs an address from it, in two cases: it
-/// bootstrapped too late and is the only member, or its machine has moved from another Kubernetes
-/// cluster. Otherwise the operator decides, because the record may be what is wrong. The operator
-/// confirms the record by annotating the Node.
-///
-/// `superseded` is true if members of this cluster are alive at the recorded cluster's addresses.
-/// The record is then the older of the two, and was restored from a backup, possibly along with the
-/// whole previous Kubernetes cluster.
-async fn resolve_cluster_mismatch(
-    controller: &Controller,
-    ctx: &KubeContext,
-    uid_confirmed: bool,
-    superseded: bool,
-    mine: ClusterId,
-    theirs: ClusterId,
-) -> Result<(), KubeError> {
-    let ledger = controller.consensus.ledger();
-    let late = ctx.store.get().cluster.is_none()
-        && ledger.members().all(|(node, _)| node == controller.me)
-        && ledger.blocks().all(|block| block.owner == controller.me);
-    let should_leave =
-        !superseded && (late || !uid_confirmed && has_moved(ctx, mine).await == Some(true));
-    if !should_leave {
-        let requested = ctx.kube.own_node().await?.and_then(|n| n.requested_cluster());
-        if requested != Some(theirs) {
-            controller.conditions.set(
-                Reason::ClusterDiffers,
-                Some(conditions::cluster_mismatch(&ctx.kube, mine, theirs)),
-            );
-            return Ok(());
-        }
-    }
-    leave_cluster(controller, mine, Some(theirs));
-    Ok(())
-}
-
-/// Restarts the agent without this cluster's state, once no pod needs an address from it.
-fn leave_cluster(controller: &Controller, mine: ClusterId, theirs: Option<ClusterId>) {
-    if let Err(leases) = controller.ipam.stop_allocating(&own_key()) {
-        controller
-            .conditions
-            .set(Reason::ClusterDiffers, Some(conditions::leases_block_move(mine, theirs, leases)));
-        return;
-    }
-    match archive::request_archive(&controller.config.state_dir) {
-        Ok(()) => controller.restart.request(format!(
-            "this node leaves cluster {mine} and joins {}",
-            conditions::describe_target(theirs)
-        )),
-        Err(e) => tracing::error!("cannot archive {}: {e}", controller.config.state_dir.display()),
-    }
 }
 
 #[cfg(test)]

@@ -86,19 +86,19 @@ impl UnresponsiveMembers<'_> {
         }
         let one = names.len() == 1;
         let removable = self.names_where(|kernel| kernel != Some(true));
+        let is_external =
+            |member: &&MemberStatus| member.external && removable.contains(&member.name);
+        let has_nodes = context.kubernetes && !self.missing.iter().any(is_external);
         let removal = match &removable[..] {
             [] => "do not remove a node whose pods still run".to_owned(),
             _ if !self.has_quorum => "nodes can be removed again once there is a quorum".to_owned(),
             [name] => {
                 let subject = if one { "it" } else { name.as_str() };
-                format!(
-                    "if {subject} is permanently gone: {}",
-                    removal_command(name, context.kubernetes)
-                )
+                format!("if {subject} is permanently gone: {}", removal_command(name, has_nodes))
             }
             _ => format!(
                 "for each node that is permanently gone: {}",
-                removal_command("NAME", context.kubernetes)
+                removal_command("NAME", has_nodes)
             ),
         };
         match (context.isolated && removable.len() == names.len(), one) {

@@ -90,6 +90,7 @@ struct Inner {
     kubeconfig: Option<(PathBuf, u64)>,
     namespace: String,
     node: String,
+    is_external: bool,
     /// True if the configured address is the ClusterIP that the kubelet gives to every pod.
     uses_cluster_ip: bool,
     depends_on_own_proxy: bool,
@@ -114,6 +115,7 @@ impl Kube {
             kubeconfig: config.kubernetes.kubeconfig.clone().map(|path| (path, hash)),
             namespace: config.kubernetes.namespace.clone(),
             node: config.node_name.clone(),
+            is_external: config.kubernetes.is_external,
             uses_cluster_ip,
             depends_on_own_proxy: config.service_proxy == ServiceProxyMode::On && uses_cluster_ip,
             stats: Mutex::new(RequestStats::new(Instant::now())),
@@ -152,6 +154,11 @@ impl Kube {
     /// Returns the name of this node's Node object.
     pub fn node_name(&self) -> &str {
         &self.inner.node
+    }
+
+    /// Returns the manifest with the RBAC rules that this agent needs.
+    pub fn rbac_manifest(&self) -> &'static str {
+        if self.inner.is_external { "deploy/external-host.yaml" } else { "deploy/daemonset.yaml" }
     }
 
     /// Returns the namespace of the `weft` ConfigMap and Secret.

@@ -266,6 +266,7 @@ impl MeshHandle {
                 overlay_rtt_us: None,
                 overlay_ok: None,
                 encrypted: None,
+                external: m.record.is_external(),
             })
             .collect()
     }

@@ -43,6 +43,11 @@ pub struct MeshView {
 }
 
 impl MeshView {
+    /// Returns true if the node is known to be an external host of a Kubernetes cluster.
+    pub fn is_external(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.record.is_external())
+    }
+
     /// Returns true if the node is known and is alive or suspect.
     pub fn is_alive(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|m| m.liveness != Liveness::Dead)

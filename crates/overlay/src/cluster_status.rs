@@ -26,13 +26,17 @@ const SUMMARY_CACHE_TTL: Duration = Duration::from_secs(1);
 pub async fn cluster_status(agent: &dyn MeshAgent) -> ClusterStatus {
     let mut nodes = Vec::new();
     if let Some(mesh) = agent.mesh() {
-        let kubernetes = agent.kube().is_some();
+        let (ledger, view) = (agent.ledger(), mesh.view());
+        let is_external =
+            |name: &str| ledger.node_by_name(name).is_some_and(|node| view.is_external(node));
         let queried =
-            query_all(mesh, other_nodes(&agent.ledger(), mesh), &SummaryQuery, SUMMARY_TIMEOUT)
-                .await;
-        nodes.extend(queried.into_iter().map(|queried| match queried.result {
-            Some(response) => parse_summary(queried.name, response, kubernetes),
-            None => unresponsive_summary(queried.name, "it does not answer", kubernetes),
+            query_all(mesh, other_nodes(&ledger, mesh), &SummaryQuery, SUMMARY_TIMEOUT).await;
+        nodes.extend(queried.into_iter().map(|queried| {
+            let has_node = agent.kube().is_some() && !is_external(&queried.name);
+            match queried.result {
+                Some(response) => parse_summary(queried.name, response, has_node),
+                None => unresponsive_summary(queried.name, "it does not answer", has_node),
+            }
         }));
     }
     let own = agent.status();
@@ -100,7 +104,8 @@ pub fn apply_kernel_checks(nodes: &mut [NodeSummary], status: &Status) {
                 "check that its agent is running and that the mesh port is open to it".to_owned(),
             )
         } else if is_connected {
-            let removal = removal_command(&node.name, status.kubernetes.is_some());
+            let is_external = peers.iter().any(|peer| peer.name == node.name && peer.external);
+            let removal = removal_command(&node.name, status.kubernetes.is_some() && !is_external);
             (
                 Health::Broken,
                 "the machine is off or unreachable: neither its agent nor its kernel responds",

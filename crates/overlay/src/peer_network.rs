@@ -1,4 +1,4 @@
-//! Keeps the tunnels of a node without Kubernetes on the network that leads to `KUBE_PEERS`.
+//! Keeps the tunnels of a host without a Node on the network that leads to its peers.
 //!
 //! A new node chooses its address once, and stores it. The stored address then acts as `UPLINK`, so
 //! traffic never moves to the default route's interface, even if that one is up first after a boot.
@@ -27,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Sets the uplink to the network that leads to the peers, unless that is the default route's, or
 /// the node has already run without it. Fails if the host has lost its address on that network.
-pub async fn select_uplink(config: &mut Config) -> Result<()> {
+pub async fn select_uplink(config: &mut Config, peers: &[String]) -> Result<()> {
     let path = config.state_dir.join(UPLINK_FILE);
     let mut stored: Option<IpNet> = None;
     if has_raft_log(&config.state_dir) {
@@ -38,12 +38,12 @@ pub async fn select_uplink(config: &mut Config) -> Result<()> {
             return Ok(());
         }
     }
-    let source = find_source(config).await?.filter(|source| !source.is_default);
+    let source = find_source(peers, config.mesh_port).await?.filter(|source| !source.is_default);
     let written = match source.map(|source| source.cidr).or(stored) {
         Some(cidr) => {
             anyhow::ensure!(
                 use_address(config, cidr),
-                "this node reaches KUBE_PEERS from {cidr}, but no interface has an address in that \
+                "this node reaches its peers from {cidr}, but no interface has an address in that \
                  subnet; bring that interface up, or set UPLINK to use another one"
             );
             files::replace_json(&path, &cidr)
@@ -59,14 +59,16 @@ pub async fn select_uplink(config: &mut Config) -> Result<()> {
 fn use_address(config: &mut Config, cidr: IpNet) -> bool {
     config.uplink = [cidr.addr().into(), cidr.trunc()].map(UplinkSelector::Cidr).into();
     let Ok(Some((interface, address))) = uplink::resolve(config) else { return false };
-    tracing::info!(interface, %address, "the route to KUBE_PEERS selects the underlay address");
+    let origin =
+        if config.peers.is_empty() { "the route to the nodes" } else { "the route to KUBE_PEERS" };
+    tracing::info!(interface, %address, "{origin} selects the underlay address");
     config.node_ip = Some(address);
-    config.show_discovered("NODE_IP", address.to_string(), "the route to KUBE_PEERS");
+    config.show_discovered("NODE_IP", address.to_string(), origin);
     true
 }
 
-async fn find_source(config: &Config) -> Result<Option<SourceAddress>> {
-    let lookups = config.peers.iter().map(|peer| resolve_peer(peer, config.mesh_port));
+async fn find_source(peers: &[String], mesh_port: u16) -> Result<Option<SourceAddress>> {
+    let lookups = peers.iter().map(|peer| resolve_peer(peer, mesh_port));
     let peers = Vec::from_iter(join_all(lookups).await.into_iter().flatten());
     if peers.is_empty() {
         return Ok(None);
@@ -87,7 +89,7 @@ pub(crate) async fn report_difference(
     conditions: Arc<Conditions>,
 ) {
     loop {
-        match find_source(&config).await {
+        match find_source(&config.peers, config.mesh_port).await {
             Ok(source) => {
                 let condition = source.and_then(|it| difference_condition(&underlay, it.cidr));
                 conditions.set(Reason::UplinkDiffers, condition);

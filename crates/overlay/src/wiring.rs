@@ -119,7 +119,8 @@ impl Overlay {
             consensus: consensus.clone(),
             table: Mutex::new(OverlayTable::stored(&config)),
         });
-        let is_uplink_automatic = inputs.kube.is_none() && !config.has_explicit_uplink();
+        let has_node = inputs.kube.is_some() && !config.kubernetes.is_external;
+        let is_uplink_automatic = !has_node && !config.has_explicit_uplink();
         if is_uplink_automatic {
             tasks.add(report_difference(config.clone(), underlay.clone(), conditions.clone()));
         }

@@ -33,6 +33,9 @@ pub(crate) struct LocalNode {
     pub zone: String,
     /// The Node's primary address in each family.
     pub addresses: Vec<IpAddr>,
+    /// True on an external host. It serves only ClusterIPs, so that no Service can open or intercept one
+    /// of its ports.
+    pub is_external: bool,
 }
 
 /// Compiles a Service. Returns `None` if it has no cluster IP or belongs to another proxy.
@@ -52,7 +55,7 @@ pub(crate) fn compile(view: &ServiceView, node: &LocalNode) -> Option<CompiledSe
         internal_policy: policy(&spec.internal_traffic_policy),
         external_policy: policy(&spec.external_traffic_policy),
         affinity_timeout_s: affinity_timeout(spec),
-        health_check_port: parse_port(spec.health_check_node_port),
+        health_check_port: parse_port(spec.health_check_node_port).filter(|_| !node.is_external),
         ..CompiledService::default()
     };
     add_ports(&mut compiled, service, slices, node);
@@ -180,7 +183,7 @@ impl Addresses {
             candidates.for_cluster_policy(Locality { node: &node.name, zone: &node.zone });
         Some(ServicePort {
             cluster_ip,
-            external: node_port.into_iter().chain(external).collect(),
+            external: node_port.into_iter().chain(external).filter(|_| !node.is_external).collect(),
             source_ranges: self.source_ranges.clone(),
             cluster: cluster.addresses(),
             fallback: select_fallback(candidates, &cluster, &node.name),

@@ -17,8 +17,12 @@ const MAX_OBJECTS: usize = 16;
 /// Compiles Services and EndpointSlices, one JSON object per line. The changes must be valid for
 /// the kernel, add up to the elements of a rebuild, and leave nothing once all Services are deleted.
 pub fn objects(bytes: &[u8]) {
-    let node =
-        LocalNode { name: "n1".into(), zone: "z1".into(), addresses: vec![[172, 16, 0, 1].into()] };
+    let node = LocalNode {
+        name: "n1".into(),
+        zone: "z1".into(),
+        addresses: vec![[172, 16, 0, 1].into()],
+        is_external: false,
+    };
     let mut index = ServiceIndex::default();
     let mut table = Table::default();
     let mut kernel = BTreeMap::new();

@@ -107,6 +107,7 @@ impl ServiceProxy {
         let node = LocalNode {
             name: config.node_name.clone(),
             addresses: underlay,
+            is_external: config.kubernetes.is_external,
             ..LocalNode::default()
         };
         let engine =

@@ -80,6 +80,7 @@ impl Store {
             let reported = primary_addresses(&object);
             let node = LocalNode {
                 name: self.node.name.clone(),
+                is_external: self.node.is_external,
                 zone: object.metadata.labels.get(ZONE_LABEL).cloned().unwrap_or_default(),
                 addresses: if reported.is_empty() { self.node.addresses.clone() } else { reported },
             };

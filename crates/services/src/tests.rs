@@ -76,7 +76,12 @@ fn put_service(store: &mut Store, service: &Json, slices: &[Json]) {
 
 fn store(service: &Json, slices: &[Json]) -> Store {
     let addresses = vec![IpAddr::from([172, 16, 0, 1])];
-    let mut store = Store::new(LocalNode { name: "n1".into(), zone: "z1".into(), addresses });
+    let mut store = Store::new(LocalNode {
+        name: "n1".into(),
+        zone: "z1".into(),
+        addresses,
+        is_external: false,
+    });
     put_service(&mut store, service, slices);
     store
 }

@@ -128,6 +128,7 @@ fn member(id: &str, name: &str, state: &str, host: u8) -> MemberStatus {
     MemberStatus {
         via: None,
         kernel_answers: None,
+        external: false,
         id: id.into(),
         name: name.into(),
         state: state.into(),

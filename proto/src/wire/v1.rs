@@ -18,6 +18,8 @@ pub use nat::{DialBack, DialBackReply, EndpointQuery, Endpoints, Relayed};
 pub const NETWORKS_CAPABILITY: &str = "networks";
 /// The capability of an agent that understands [`CanaryQuery`](super::canary::CanaryQuery).
 pub const CANARY_CAPABILITY: &str = "canary";
+/// Marks an agent with `KUBERNETES=external`: a member that has no Node, and never votes.
+pub const EXTERNAL_CAPABILITY: &str = "external";
 /// The capabilities that depend only on the agent's version.
 pub const VERSION_CAPABILITIES: [&str; 2] = [NETWORKS_CAPABILITY, CANARY_CAPABILITY];
 
@@ -173,6 +175,11 @@ impl NodeRecord {
     /// Returns true if the node can execute the ledger commands for named networks.
     pub fn supports_networks(&self) -> bool {
         self.has_capability(NETWORKS_CAPABILITY)
+    }
+
+    /// Returns true if the node is an external host of a Kubernetes cluster.
+    pub fn is_external(&self) -> bool {
+        self.has_capability(EXTERNAL_CAPABILITY)
     }
 
     /// Replaces the node's capabilities, except [`VERSION_CAPABILITIES`].

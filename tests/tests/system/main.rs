@@ -31,6 +31,7 @@ mod early_veth;
 mod egress;
 mod encryption;
 mod exhaustion;
+mod external_host;
 mod fast_path;
 mod faults;
 mod files;

@@ -106,6 +106,7 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
         "weft-cleanup.yaml",
         "weft-crds.yaml",
         "weft-dashboard.json",
+        "weft-external-host.yaml",
         "weft-image-0.tar",
         "weft-krew.yaml",
         "weft.yaml",

@@ -234,6 +234,9 @@ impl Core {
         let mesh_members = view.members.iter().map(|(node, member)| (*node, member));
         let joined =
             merge_join(ledger.members(), mesh_members).filter_map(|(node, info, member)| {
+                if member.is_some_and(|member| member.record.is_external()) {
+                    return None;
+                }
                 let since = info?.joined_at;
                 let eligible =
                     |member: &Member| member.liveness != Liveness::Dead && !has_seat(member);

@@ -326,7 +326,9 @@ impl Core {
                 SeatClaim { node, seat, dead_for }
             })
             .collect();
-        let members = self.replication.replica.ledger().members().map(|(node, _)| node).collect();
+        let ledger = self.replication.replica.ledger();
+        let members = ledger.members().map(|(node, _)| node);
+        let members = members.filter(|node| !view.is_external(*node)).collect();
         plausible_claims(claims, &members)
             .into_iter()
             .map(|claim| VoterStatus {

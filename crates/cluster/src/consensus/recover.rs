@@ -65,6 +65,9 @@ pub enum RecoverError {
          survivor, or first decide which of the two machines is this node (`agent status`)"
     )]
     DuplicateIdentity,
+    /// This node must not become a voter.
+    #[error("an external host does not vote: run `agent recover` on a Kubernetes node")]
+    ExternalHost,
     /// This node has no ledger to recover from.
     #[error(
         "this node has no ledger: recover from a node that was a member, or let the cluster \
@@ -87,6 +90,9 @@ impl Core {
     /// caller guarantees that the lost voters will not return with their old state.
     pub(crate) async fn recover(&self, at: u64) -> Result<u64, RecoverError> {
         let _guard = self.voting.start_lock.lock().await;
+        if self.net.view().is_external(self.net.me()) {
+            return Err(RecoverError::ExternalHost);
+        }
         if self.is_suspended() {
             return Err(RecoverError::DuplicateIdentity);
         }

@@ -135,6 +135,10 @@ impl Core {
         message: &Raft,
     ) -> Result<Arc<RunningEngine>, Failure> {
         let not_yet = |why: &str| Err(failure(Failure::NO_LEADER, why));
+        // A leader with an earlier version invites any member.
+        if self.net.view().is_external(self.net.me()) {
+            return not_yet("an external host does not vote");
+        }
         if message.to != seat_of_node(self.net.me()) {
             return not_yet("this node has not taken part in the bootstrap (yet)");
         }

@@ -65,7 +65,7 @@ pub(crate) struct MemberView {
 pub(crate) struct MembershipView {
     /// The leader's own seat. The leader gives it up only if it is leaving or was evicted.
     pub me: RaftId,
-    /// Members of the ledger.
+    /// Members of the ledger, except external hosts, which never vote.
     pub members: BTreeMap<NodeId, MemberView>,
     /// The current Raft membership.
     pub seats: BTreeMap<RaftId, SeatView>,

@@ -73,8 +73,9 @@ pub fn access_denied(kube: &Kube) -> Option<Condition> {
             permissions.join(", ")
         ),
         format!(
-            "apply the RBAC rules of deploy/daemonset.yaml, or with Helm, run `helm upgrade` with \
-             all variables in its values; missing: {}",
+            "apply the RBAC rules of {}, or if Helm has installed this agent, run `helm upgrade` \
+             with all variables in its values; missing: {}",
+            kube.rbac_manifest(),
             rules.join("; ")
         ),
     ))
@@ -105,7 +106,7 @@ pub(crate) fn startup_blocked(kube: &Kube, what: &str, error: &KubeError) -> Con
                 Health::Broken,
                 Reason::KubernetesDenied,
                 format!("{what}: {error}"),
-                "apply the RBAC rules of deploy/daemonset.yaml",
+                format!("apply the RBAC rules of {}", kube.rbac_manifest()),
             ),
         },
         KubeError::Unavailable(why) | KubeError::ConnectFailed(why) => Condition::new(
@@ -340,7 +341,8 @@ pub(crate) fn node_missing(kube: &Kube) -> Condition {
         Health::Degraded,
         Reason::NodeMissing,
         format!("there is no Node `{}`", kube.node_name()),
-        "NODE_NAME must be the Node's name (spec.nodeName); if the Node was deleted, restart its kubelet",
+        "NODE_NAME must be the Node's name (spec.nodeName); if the Node was deleted, restart its \
+         kubelet. On a host that is not a Node, set KUBERNETES=external",
     )
 }
 

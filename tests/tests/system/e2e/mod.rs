@@ -12,6 +12,7 @@ mod dead_node;
 mod disruptions;
 mod domain_names;
 mod every_feature;
+mod external_host;
 mod fixed_addresses;
 mod full_stack;
 mod helm;
