@@ -128,6 +128,8 @@ impl OverlayMonitor {
             differing.into_iter().map(|(node, port)| (view.name_of(node), port)).collect();
         differing.sort();
         all.extend(ports::condition(&differing, self.config.vxlan_port, healthy));
+        let has_tunnel = |node| verdicts.get(&node).is_some_and(|verdict| verdict.ok == Some(true));
+        all.extend(self.liveness.firewall_condition(view, has_tunnel));
         all.extend(peer_diagnostics::mtu_too_large_condition(
             path_mtus,
             (mtu, self.config.encryption),

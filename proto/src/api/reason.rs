@@ -166,6 +166,7 @@ reasons! {
         PolicyStale,
         PolicyUnsupported,
         PortTaken,
+        ProbesBlocked,
         RangeIgnored,
         RangeOverlap,
         RulesetFlushed,

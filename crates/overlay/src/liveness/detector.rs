@@ -25,6 +25,8 @@ const FIREWALL_TIMEOUT: Duration = Duration::from_secs(9);
 /// What each tenfold increase of the cluster's size adds to that, because the mesh then takes longer to
 /// declare an agent dead.
 const FIREWALL_TIMEOUT_STEP: Duration = Duration::from_secs(4);
+/// How long the silence must continue after [`FIREWALL_TIMEOUT`] before the agent reports the firewall.
+const FIREWALL_REPORT_DELAY: Duration = Duration::from_secs(5);
 /// Number of nodes that each node monitors: those with the next higher IDs, wrapping around.
 const MONITORED_NODES: usize = 2;
 /// If no node has answered in this many rounds, this node may be the one that is cut off.
@@ -95,6 +97,8 @@ struct Record {
     lost: u32,
     /// The time since the first of those probes.
     silence: Duration,
+    /// The time for which the kernel has not answered its probes, although the agent responds.
+    silence_with_agent: Duration,
     is_probe_pending: bool,
     /// Whether another node has reported those losses.
     is_reported: bool,
@@ -134,6 +138,9 @@ impl Record {
     fn end_round(&mut self, length: Duration) -> bool {
         let was_pending = std::mem::take(&mut self.is_probe_pending);
         self.lost = self.lost.saturating_add(was_pending.into());
+        if was_pending {
+            self.silence_with_agent = self.silence_with_agent.saturating_add(length);
+        }
         if self.lost > 0 {
             self.silence = self.silence.saturating_add(length);
         }
@@ -145,6 +152,10 @@ impl Record {
             // The time without an agent is no evidence of a firewall.
             self.silence = Duration::ZERO;
         }
+        let is_probed_with_agent = mode.is_fast || mode.monitor.is_some();
+        if is_agent_down || !is_probed_with_agent {
+            self.silence_with_agent = Duration::ZERO;
+        }
         self.is_agent_down = is_agent_down;
         self.is_fast = mode.is_fast;
         if is_agent_down {
@@ -154,10 +165,14 @@ impl Record {
         if self.silence >= firewall_timeout {
             self.has_answered = false;
         }
-        if !self.has_answered || !mode.is_fast && mode.monitor.is_none() {
+        if !self.has_answered || !is_probed_with_agent {
             self.clear_losses();
         }
     }
+}
+
+fn firewall_timeout(other_members: usize) -> Duration {
+    FIREWALL_TIMEOUT + FIREWALL_TIMEOUT_STEP * (other_members + 1).ilog10()
 }
 
 #[derive(Debug, Default)]
@@ -181,8 +196,7 @@ impl Detector {
     ) -> Round {
         self.round += 1;
         self.records.retain(|node, _| members.contains_key(node));
-        let firewall_timeout =
-            FIREWALL_TIMEOUT + FIREWALL_TIMEOUT_STEP * (members.len() + 1).ilog10();
+        let firewall_timeout = firewall_timeout(members.len());
         let may_report = mode.monitor.is_some() && !self.is_isolated();
         let (mut round, mut suspects, mut healthy) = (Round::default(), Vec::new(), Vec::new());
         let me = mode.monitor.unwrap_or(NodeId([0; 16]));
@@ -274,6 +288,7 @@ impl Detector {
         record.has_answered_without_agent = record.is_agent_down;
         record.clear_losses();
         record.is_probe_pending = false;
+        record.silence_with_agent = Duration::ZERO;
         self.last_answer_round = Some(self.round);
     }
 
@@ -297,6 +312,18 @@ impl Detector {
         self.records
             .iter()
             .filter(|(_, record)| record.has_answered)
+            .map(|(node, _)| *node)
+            .collect()
+    }
+
+    /// Returns the nodes whose agent responds, while their kernel has long stopped answering.
+    pub(super) fn filtered_nodes(&self) -> Vec<NodeId> {
+        let timeout = firewall_timeout(self.records.len()) + FIREWALL_REPORT_DELAY;
+        let is_filtered =
+            |record: &Record| !record.has_answered && record.silence_with_agent >= timeout;
+        self.records
+            .iter()
+            .filter(|(_, record)| is_filtered(record))
             .map(|(node, _)| *node)
             .collect()
     }

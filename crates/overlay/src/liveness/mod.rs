@@ -17,8 +17,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
+use weft_health::MAX_LISTED_NODES;
 use weft_host::lock;
-use weft_proto::api::MemberStatus;
+use weft_host::text::join_first;
+use weft_mesh::net::MeshView;
+use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 use weft_proto::id::NodeId;
 
 use self::detector::Detector;
@@ -116,6 +119,29 @@ impl Liveness {
     /// Takes one of the [`Self::answering_nodes`] of the agent's previous run. It may have failed since.
     pub fn assume_answered(&self, node: NodeId) {
         lock(&self.0.detector).assume_answered(node);
+    }
+
+    /// Returns a condition if a firewall drops the probes to nodes whose tunnel otherwise works.
+    pub(crate) fn firewall_condition(
+        &self,
+        view: &MeshView,
+        has_tunnel: impl Fn(NodeId) -> bool,
+    ) -> Option<Condition> {
+        let nodes = lock(&self.0.detector).filtered_nodes().into_iter();
+        let nodes = nodes.filter(|node| view.is_alive(*node) && has_tunnel(*node));
+        let mut names = Vec::from_iter(nodes.map(|node| view.name_of(node)));
+        if names.is_empty() {
+            return None;
+        }
+        names.sort_unstable();
+        let message = format!(
+            "a firewall drops TCP port 9 in the tunnel to {}, so this node cannot tell a stopped \
+             agent there from a dead machine",
+            join_first(names.iter(), MAX_LISTED_NODES)
+        );
+        let hint = "allow traffic on the `weft*` interfaces in the host firewall of each node; \
+                    docs/ports.md has the commands";
+        Some(Condition::new(Health::Degraded, Reason::ProbesBlocked, message, hint).about(names))
     }
 
     /// Records in the status of each unresponsive member whether its kernel answers.

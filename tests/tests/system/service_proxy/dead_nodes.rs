@@ -7,6 +7,8 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
 use weft_proto::Family;
+use weft_proto::api::Reason;
+use weft_tests::conditions::{wait_condition, wait_no_condition};
 use weft_tests::pod::wait_all_reach;
 use weft_tests::seeded_rng::SeededRng;
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
@@ -222,7 +224,11 @@ fn a_report_reaches_all_nodes_and_a_firewall_is_recognized() -> Result {
         node.wait_log(&["n3", VERDICT], WAIT_TIMEOUT)?;
         node.wait_log(&["n3", "no longer counts as stopped"], WAIT_TIMEOUT)?;
     }
-    lab.wait_servers(1, "abc")
+    lab.wait_servers(1, "abc")?;
+    let message = wait_condition(lab.cluster.node(1), &Reason::ProbesBlocked)?.message;
+    ensure!(message.contains("tunnel to n3,"), "{message}");
+    lab.cluster.node(3).exec(&["nft", "delete table inet wall"])?;
+    wait_no_condition(lab.cluster.node(1), &Reason::ProbesBlocked)
 }
 
 /// Each agent in turn runs only for a few milliseconds at a time, and some are killed or restarted.

@@ -212,3 +212,18 @@ fn a_verdict_of_the_previous_run_lasts_until_the_first_answer() {
     monitor.run(1, &[]);
     assert!(monitor.stopped().is_empty());
 }
+
+#[test]
+fn a_firewall_is_reported_only_while_the_agent_responds_and_the_probes_are_lost() {
+    let detector = &mut Detector::default();
+    for (is_agent_down, answers, is_fast) in
+        [(false, true, true), (true, false, true), (false, false, false)]
+    {
+        run(detector, FIREWALL_THRESHOLD, false, false, true);
+        assert!(detector.filtered_nodes().is_empty());
+        run(detector, FIREWALL_THRESHOLD, false, false, true);
+        assert_eq!(detector.filtered_nodes(), [NODE]);
+        run(detector, 1, is_agent_down, answers, is_fast);
+        assert!(detector.filtered_nodes().is_empty());
+    }
+}
