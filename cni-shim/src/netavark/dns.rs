@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::json;
-use weft_proto::api::dns::SEARCH_DOMAIN;
+use weft_proto::api::dns::{MAX_INTERCEPTED_SERVERS, SEARCH_DOMAIN};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::cni::{CniError, CniResult, Env};
 use weft_proto::names::{PODMAN_RESOLVERS_DIR, host_ifname};
 
+use super::bridges;
 use super::network::Network;
 use super::resolv_conf::ResolvConf;
 use crate::http::{Request, Target, exchange};
@@ -45,6 +46,8 @@ pub(super) fn enable(
         warn(&format!("the container may not resolve the names of other containers: {error}"));
     }
     servers.push(RESOLVER_ADDRESS);
+    servers.extend(bridges::dns_servers());
+    servers.truncate(MAX_INTERCEPTED_SERVERS);
     let endpoint = json!({"netns": env.netns, "network": network.weft_name(), "servers": servers});
     let (id, endpoint) = (endpoint_id(&env.key), endpoint.to_string());
     // The record comes first, so that a driver that is starting sees either it or the call.

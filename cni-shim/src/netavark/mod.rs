@@ -1,6 +1,7 @@
 //! The netavark plugin, through which podman 5 attaches containers to named networks. It
 //! translates `setup` and `teardown` to CNI ADD and DEL.
 
+mod bridges;
 mod container;
 mod dns;
 mod network;

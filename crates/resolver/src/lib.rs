@@ -30,6 +30,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use weft_host::rlimit::raise_file_limit;
+use weft_proto::api::dns::MAX_INTERCEPTED_SERVERS;
 pub use weft_proto::api::dns::ResolverEndpoint as Endpoint;
 
 pub use crate::handover::Descriptors;
@@ -39,8 +40,6 @@ use crate::supervisor::{Command, Supervisor};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The address of Docker's embedded DNS server in each container.
 pub const DOCKER_DNS_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-/// Maximum number of DNS servers of one endpoint.
-const MAX_SERVERS: usize = 8;
 const STOPPED: &str = "the resolver has stopped";
 
 /// The handle to the resolver's thread, which ends when all handles have been dropped.
@@ -105,7 +104,10 @@ pub fn check_endpoint(endpoint: &Endpoint) -> Result<()> {
     ensure!(endpoint.netns.is_absolute(), "netns: expected an absolute path");
     ensure!(!endpoint.network.is_empty(), "network: expected a name");
     let count = endpoint.servers.len();
-    ensure!((1..=MAX_SERVERS).contains(&count), "servers: expected 1 to {MAX_SERVERS} addresses");
+    ensure!(
+        (1..=MAX_INTERCEPTED_SERVERS).contains(&count),
+        "servers: expected 1 to {MAX_INTERCEPTED_SERVERS} addresses"
+    );
     for server in &endpoint.servers {
         let is_unicast = !server.is_unspecified() && !server.is_multicast();
         ensure!(is_unicast, "servers: {server} is not a unicast address");

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// A domain that the resolver never forwards. It answers `NAME.weft.internal` like `NAME`.
 pub const SEARCH_DOMAIN: &str = "weft.internal";
+/// Maximum number of DNS servers whose queries the resolver intercepts for one endpoint.
+pub const MAX_INTERCEPTED_SERVERS: usize = 16;
 /// How long `POST /v1/names/follow` waits for a change.
 pub const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -233,3 +233,16 @@ fn containers_start_without_the_driver_and_return_after_a_reboot() -> Result {
     wait_answer(&host, "web", "10.46.1.9", "db")?;
     wait_port(&cluster.underlay(), cluster.node(1).plan.address, 8080, "web")
 }
+
+#[test]
+fn a_container_on_a_bridge_and_on_weft_resolves_the_names_of_both() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let _site = SiteDns::start(&cluster)?;
+    let host = Host::builder(&cluster, 1).podman().without_docker().start()?;
+    podman(&host, "network create -d weft --subnet 10.46.1.0/24 app")?;
+    podman(&host, "network create plain")?;
+    for (name, networks) in [("db", "app"), ("cache", "plain"), ("web", "plain,app")] {
+        run(&host, name, &format!("--network {networks}"))?;
+    }
+    ["db", "cache"].into_iter().try_for_each(|name| wait_answer(&host, "web", name, name))
+}
