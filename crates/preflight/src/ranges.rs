@@ -30,6 +30,12 @@ pub(crate) fn check(inputs: &Inputs, report: &mut Report) {
             report.add_limit(format!("whether the fixed range {} is unused", range.subnet));
         }
     }
+    let is_first_grant = running.as_ref().is_some_and(|running| running.fixed_ranges.is_empty());
+    if is_first_grant && !config.fixed_ranges.is_empty() {
+        let message = "FIXED_ADDRESS_RANGES: after the first grant, the cluster cannot be rolled back \
+                       to a version without fixed addresses";
+        report.add(Check::Ranges, Verdict::Warning, message);
+    }
     if has_pool {
         for condition in weft_balancer::check_variables(balancer, pod_cidrs) {
             let fix = "choose unused addresses in the nodes' subnet";
