@@ -133,6 +133,13 @@ pub enum Op {
     },
 }
 
+impl Op {
+    /// Returns a command that changes nothing. Committing it proves that there is a quorum.
+    pub fn no_op(node: NodeId) -> Self {
+        Self::Release { node, prefixes: Vec::new() }
+    }
+}
+
 /// Which traffic may enter and leave a named network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -351,7 +351,7 @@ async fn is_quorum_lost(
 /// Returns true if the voters can still commit a no-op, which means that this node was wrong to
 /// consider them lost.
 async fn can_commit(controller: &Controller) -> bool {
-    let no_op = Op::Release { node: controller.me, prefixes: Vec::new() };
+    let no_op = Op::no_op(controller.me);
     controller.consensus.propose(no_op, Duration::from_secs(4)).await.is_ok()
 }
 

@@ -96,7 +96,7 @@ impl Leave {
     pub(crate) async fn resolve_pending_leave(&self) {
         let mut sampler = LogSampler::default();
         while self.ipam.leaving() == Leaving::Unsettled {
-            let noop = Op::Release { node: self.me, prefixes: Vec::new() };
+            let noop = Op::no_op(self.me);
             if let Err(e) = propose(&*self.ledger_client, noop).await {
                 if let Some(times) = sampler.add(1, Instant::now()) {
                     tracing::warn!(times, "the outcome of DELETE /peer is not known yet: {e}");

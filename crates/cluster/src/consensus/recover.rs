@@ -113,7 +113,7 @@ impl Core {
                 return Err(RecoverError::Majority(voters));
             }
             // Gossip may predate the loss, so test the quorum with a real proposal.
-            let noop = Op::Release { node: self.net.me(), prefixes: Vec::new() };
+            let noop = Op::no_op(self.net.me());
             return Err(
                 match self.propose(self.next_request(), noop, QUORUM_PROBE_TIMEOUT).await {
                     Ok(_) => RecoverError::Healthy(status.leader.unwrap_or(voters)),

@@ -43,14 +43,11 @@ impl PendingLeaves {
     /// Fails unless a quorum commits a command that changes nothing.
     pub(super) async fn require_quorum(&self, name: &str) -> Result<(), BackendError> {
         let request = self.ledger_client.next_request();
-        let result = self.ledger_client.propose(request, self.no_op(), PROPOSAL_TIMEOUT).await;
+        let result =
+            self.ledger_client.propose(request, Op::no_op(self.me), PROPOSAL_TIMEOUT).await;
         result.map(drop).map_err(|why| {
             BackendError::NotReady(format!("this node stays in the network `{name}`: {why}"))
         })
-    }
-
-    fn no_op(&self) -> Op {
-        Op::Release { node: self.me, prefixes: Vec::new() }
     }
 
     /// Records a command that leaves the network `name`. [`Self::commit`] proposes it.
@@ -83,8 +80,9 @@ impl PendingLeaves {
             return Ok(Outcome::Done);
         };
         // Any command of this run makes the requests of earlier runs stale.
-        let (request, op) =
-            command.clone().unwrap_or_else(|| (self.ledger_client.next_request(), self.no_op()));
+        let (request, op) = command
+            .clone()
+            .unwrap_or_else(|| (self.ledger_client.next_request(), Op::no_op(self.me)));
         let result = self.ledger_client.propose(request, op, PROPOSAL_TIMEOUT).await;
         let (_, outcome) = result.map_err(|why| still_leaving_error(name, &why))?;
         let mut commands = lock(&self.commands);
