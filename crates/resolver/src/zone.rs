@@ -58,7 +58,10 @@ impl Zone {
         networks: &'a Networks,
     ) -> impl Iterator<Item = &'a [IpAddr]> {
         let find_in_each = move |is_link: bool| {
-            networks.iter().filter_map(move |(network, view)| {
+            // Docker tries the networks in the order of its own names for them.
+            let mut ordered = Vec::from_iter(networks);
+            ordered.sort_by_key(|&(network, view)| view.domain.as_ref().unwrap_or(network));
+            ordered.into_iter().filter_map(move |(network, view)| {
                 let names = self.index.get(network)?;
                 let domains = [network].into_iter().chain(&view.domain);
                 let unqualified = domains.filter_map(|domain| strip_domain(name, domain));
