@@ -30,6 +30,7 @@ delegate_controllers() {
 # a cgroup would delete each other's containers, so the machine gets its own as the root of its cgroup
 # namespace.
 power_on() { # SCRIPT
+    local leaf=/dev/null
     for hierarchy in $(cgroup_v1_mounts); do
         node_cgroup=$hierarchy/$CGROUP
         mkdir -p "$node_cgroup"
@@ -41,11 +42,14 @@ power_on() { # SCRIPT
     done
     if [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ]; then
         delegate_controllers
-        mkdir -p "/sys/fs/cgroup/$CGROUP"
+        mkdir -p "/sys/fs/cgroup/$CGROUP/init"
         echo $$ >"/sys/fs/cgroup/$CGROUP/cgroup.procs"
+        # A cgroup that enables controllers for its children must not contain processes itself. That
+        # includes the `unshare` that waits for PID 1.
+        leaf=/sys/fs/cgroup/$CGROUP/init/cgroup.procs
     fi
-    exec nsenter --net="$NETNS" \
-        unshare --fork --kill-child --pid --mount --uts --ipc --cgroup bash "$1" init
+    exec nsenter --net="$NETNS" unshare --cgroup sh -ec 'echo $$ >"$0"; exec "$@"' "$leaf" \
+        unshare --fork --kill-child --pid --mount --uts --ipc bash "$1" init
 }
 
 # Builds the machine's root file system in $root, except for /usr and /dev.
@@ -88,9 +92,6 @@ prepare_root() {
     mount -t sysfs sysfs "$root/sys"
     if [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ]; then
         mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
-        # A cgroup that enables controllers for its children must not contain processes itself.
-        mkdir "$root/sys/fs/cgroup/init"
-        echo 1 >"$root/sys/fs/cgroup/init/cgroup.procs"
         sed 's/\</+/g' "$root/sys/fs/cgroup/cgroup.controllers" \
             >"$root/sys/fs/cgroup/cgroup.subtree_control"
     else
