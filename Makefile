@@ -43,6 +43,7 @@
 #   make sim-mutants              check that the simulator detects deliberately injected bugs
 #   make test-encryption          WireGuard tests, on Debian's kernel in a VM
 #   make test-kernels             eBPF and data plane tests on Linux 5.10 and 6.1, in a VM
+#   make test-host-vm             the Debian package and Docker with udev, AppArmor and cgroup v2, in a VM
 #   make test-cards               fast path tests on emulated NICs, with their real drivers
 #   make test-arm64               run the arm64 binaries on an emulated Raspberry Pi CPU
 #   make test-upgrade [FROM=v0.1.0]   run the previous version alongside this one; FROM: a revision or
@@ -101,7 +102,7 @@ endif
 
 .PHONY: programs build lab demo lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
 .PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-memory bench-multicast bench-names release-check test-kernels test-quick smoke build-tests bpf bpf-check
-.PHONY: engines test-engines
+.PHONY: engines test-engines test-host-vm
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -178,7 +179,7 @@ test-engines:
 	@$(MAKE) --no-print-directory build
 	@failed=; for suite in $(SUITES); do echo "== Docker from $$suite"; \
 	    WEFT_DOCKER=$$suite bash tests/run.sh '$(CARGO_TEST) --test system' \
-	        $(or $(ARGS),docker::) --include-ignored || failed+=" $$suite"; \
+	        $(or $(ARGS),docker::) --include-ignored --skip in_a_vm || failed+=" $$suite"; \
 	done; [ -z "$$failed" ] || { echo "failed with Docker from$$failed" >&2; exit 1; }
 
 .PHONY: stress
@@ -208,6 +209,9 @@ smoke:
 	    bash tests/run.sh 'cargo test --profile $(PROFILE) --locked --workspace --test system' $(SMOKE) $$skip
 
 test-encryption: IN_VM := encryption:: nat::with_encryption addresses_move_with_encryption groups_work_with_encryption
+test-host-vm: IN_VM := docker::host_daemons::in_a_vm
+test-host-vm: export VM_MEMORY ?= 4G
+test-host-vm: engines
 test-cards: IN_VM := fast_path::cards
 test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
@@ -229,7 +233,7 @@ test-kernels: IN_VM := _program:: debug_info:: loading:: \
     networks::isolation::a_path_for networks::isolation::containers_take \
     networks::isolation::networks_are_isolated_from
 # Loading these on demand would use up the startup timeout of the first test's agents.
-test-encryption test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf \
+test-encryption test-host-vm test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf \
     nf_conntrack_netlink nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq \
     nft_nat nft_numgen nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 \
     nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6
@@ -240,7 +244,7 @@ TEST_BINARIES := system
 IGNORED := --ignored
 # These run in a VM because the host kernel may lack WireGuard. ARGS filters tests by name, for
 # example ARGS=in_the_clear.
-test-encryption test-cards test-kernels:
+test-encryption test-cards test-host-vm test-kernels:
 	@bash tests/setup.sh test
 	@bash tests/setup.sh vm
 	@$(MAKE) --no-print-directory build
@@ -266,16 +270,17 @@ test-arm64:
 	VM_ARCH=arm64 bash tests/vm/run.sh bash tests/vm/lab.sh $(ARM64) $(ARGS)
 
 # The previous version's binaries are built once and cached in WEFT_CACHE.
-test-upgrade:
+test-upgrade: engines
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
 	@previous=$$(bash tests/upgrade/previous $(FROM)) && set -x && WEFT_PREVIOUS_BIN_DIR=$$previous \
 	    $(CARGO_TEST) --test system -- \
 	    upgrade:: --include-ignored --nocapture --test-threads 1 $(ARGS) \
-	    $$($$previous/agent --help | grep -q import-metallb || echo --skip upgrade::load_balancer)
+	    $$($$previous/agent --help | grep -q import-metallb || echo --skip upgrade::load_balancer) \
+	    --skip upgrade::$$([ -x $$previous/weft-driver ] && echo networks || echo containers)::
 
 # Records a version's state files for tests/tests/system/upgrade_state.rs. Run it for every release.
-upgrade-fixture:
+upgrade-fixture: engines
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
 	@previous=$$(bash tests/upgrade/previous $(FROM)) && set -x && WEFT_PREVIOUS_BIN_DIR=$$previous \
@@ -334,7 +339,7 @@ e2e:
 	    $(if $(JOBS),$(IN_PARALLEL),$(ONE_BY_ONE)) $(E2E) $(ARGS)
 
 e2e-upgrade:
-	@previous=$$(bash tests/upgrade/previous $(or $(FROM),1c5d3994)) && \
+	@previous=$$(bash tests/upgrade/previous $(FROM)) && \
 	    WEFT_PREVIOUS_BIN_DIR=$$previous $(MAKE) --no-print-directory e2e E2E=e2e::lifecycle
 
 # Installs what `e2e` needs.

@@ -43,7 +43,8 @@ pub(super) fn locate(docker: Docker) -> Result<PathBuf> {
     let cache = env::var_os("WEFT_CACHE").map(PathBuf::from).or_else(in_home);
     let directory = cache.context("neither WEFT_CACHE nor HOME is set")?.join("engines");
     let suite = docker.suite();
-    for part in [&format!("docker-{suite}"), "runtime", "aardvark-dns", "conda/complete"] {
+    for part in [&format!("docker-{suite}"), "runtime", "aardvark-dns", "daemons", "conda/complete"]
+    {
         let path = directory.join(part);
         ensure!(
             path.exists(),

@@ -192,7 +192,10 @@ impl Host {
         binaries::driver()?;
         let spec = self.options.node.spec();
         let mounts = [
-            (binaries::directory()?, PathBuf::from("/usr/lib/weft")),
+            (
+                spec.exe.parent().context("the agent has no directory")?.to_owned(),
+                PathBuf::from("/usr/lib/weft"),
+            ),
             (spec.run_dir(), "/run/weft".into()),
             // The agent's CNI configuration has this path.
             (spec.run_dir(), spec.run_dir()),

@@ -2,42 +2,19 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use weft_proto::Family;
-use weft_testkit::TempDir;
 use weft_tests::engines::{ENGINE_TIMEOUT, Host, IMAGE};
 use weft_tests::stream::SteadyStream;
-use weft_tests::{Cluster, Result, binaries, manifest, wait_until};
+use weft_tests::{Cluster, Result, manifest, wait_until};
 
-const PACKAGE: &str = "/srv/weft.deb";
+use super::systemd_hosts::{PACKAGE, start_hosts, wait_status_ok};
+
 const MAX_COMMANDS_PER_HOST: usize = 4;
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(5);
 const ALWAYS: [&str; 4] = ["--network", "app", "--restart", "always"];
-
-/// Boots a host on each node, and puts the package at [`PACKAGE`].
-fn start_hosts<const N: usize>() -> Result<(Cluster, [Host; N])> {
-    let scratch = TempDir::new();
-    let package = scratch.join("weft.deb");
-    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    let status = Command::new("bash")
-        .arg(manifest::path("deploy/release/deb.sh"))
-        .arg(&package)
-        .arg(architecture)
-        .args([binaries::directory()?, manifest::path("LICENSE")])
-        .env("COMPRESSION", "none")
-        .status()?;
-    ensure!(status.success(), "cannot build the package: {status}");
-    let cluster = Cluster::builder().nodes(N).stopped().start()?;
-    let builders = std::array::from_fn(|index| Host::builder(&cluster, index + 1).systemd());
-    let hosts: [Host; N] = Host::start_together(builders)?;
-    for host in &hosts {
-        fs::copy(&package, host.path(PACKAGE)?)?;
-    }
-    Ok((cluster, hosts))
-}
 
 /// Returns the contents of the code blocks of one language in the manual's quick start.
 fn quick_start_blocks(language: &str) -> Result<String> {
@@ -86,7 +63,7 @@ fn the_quick_start_connects_a_compose_application_to_its_database() -> Result {
     let database = hosts[1].inspect("shop-db-1", "{{.Config.Hostname}}")?;
     hosts[0].wait_answer("shop-web-1", "db", 80, &database)?;
     for host in &hosts {
-        wait_until("the status OK", ENGINE_TIMEOUT, || host.sh("agent status").map(|_| true))?;
+        wait_status_ok(host)?;
     }
     check_lookups_during_an_upgrade(&hosts[0])?;
     check_renamed_host(&hosts[0], &database)
@@ -103,7 +80,7 @@ fn check_lookups_during_an_upgrade(host: &Host) -> Result {
     std::thread::scope(|scope| {
         let upgrade = scope.spawn(|| {
             host.sh(&format!("dpkg --install {PACKAGE}"))?;
-            wait_until("the status OK", ENGINE_TIMEOUT, || host.sh("agent status").map(|_| true))
+            wait_status_ok(host)
         });
         while !upgrade.is_finished() {
             look_up()?;
