@@ -237,11 +237,29 @@ fn log_failure(result: anyhow::Result<()>) {
 mod tests {
     use std::fs;
 
+    use serde_json::{Value, json};
+
     use super::*;
 
     fn network() -> Network {
         let subnets = vec!["10.40.0.0/24".parse().unwrap()];
         Network::new("app", subnets, Isolation::Isolated)
+    }
+
+    #[test]
+    fn the_files_of_the_first_driver_are_read_completely() {
+        let fixture = "../../tests/fixtures/upgrade/d728ad1c/containers";
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture);
+        let state = State::load(&dir, &dir);
+        let read =
+            |file| serde_json::from_slice::<Value>(&fs::read(dir.join(file)).unwrap()).unwrap();
+        assert_eq!(json!(state.networks), read(NETWORKS_FILE));
+        assert_eq!(state.endpoints.len(), 2);
+        for (index, endpoint) in state.endpoints.iter().enumerate() {
+            for (field, stored) in read(ENDPOINTS_FILE)[index].as_object().unwrap() {
+                assert_eq!(&json!(endpoint)[field], stored, "{field}");
+            }
+        }
     }
 
     #[test]

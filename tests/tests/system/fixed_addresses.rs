@@ -48,7 +48,12 @@ fn create(lab: &PolicyLab, pod: (&str, &str), node: usize, addresses: &str) -> R
 }
 
 /// Creates a pod and retries its ADD until it succeeds, as the kubelet does.
-fn run(lab: &PolicyLab, pod: (&str, &str), node: usize, addresses: &str) -> Result<LabPod> {
+pub(crate) fn run(
+    lab: &PolicyLab,
+    pod: (&str, &str),
+    node: usize,
+    addresses: &str,
+) -> Result<LabPod> {
     let uid = create(lab, pod, node, addresses)?;
     wait_attached(lab, pod, node, &uid)
 }
@@ -87,7 +92,7 @@ fn shown(pod: &LabPod) -> String {
     format!("{:?}", pod.addresses())
 }
 
-fn netns(pod: &LabPod) -> Netns {
+pub(crate) fn netns(pod: &LabPod) -> Netns {
     Netns::named(&pod.plan.netns)
 }
 

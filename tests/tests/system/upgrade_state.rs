@@ -14,10 +14,11 @@ use serde_json::{Value, json};
 use weft_proto::api::LeaseInfo;
 use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
+use weft_tests::engines::{DRIVER, Host};
 use weft_tests::services::{endpoint, service, slice};
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, binaries, wait_until};
 
-use crate::diagnose::wait_for_output;
+use crate::diagnose::{run_agent, wait_for_output};
 use crate::leftovers::cluster_with_all_features;
 use crate::load_balancer::lab::resource;
 
@@ -156,6 +157,7 @@ fn record() -> Result {
     cluster.node_mut(1).terminate()?;
     save_fixture(&cluster, &states, &into.join("kubernetes"))?;
     record_features(&old, &into.join("features"))?;
+    record_containers(&old, &into.join("containers"))?;
     println!("recorded {}", into.display());
     Ok(())
 }
@@ -210,6 +212,49 @@ fn record_features(old: &Path, into: &Path) -> Result {
         json!({"node": node_state(node)?, "balancer": balancer_state(node)?, "endpoint": server});
     cluster.node_mut(1).terminate()?;
     save_fixture(&cluster, &[held], into)
+}
+
+/// Returns the named networks and the containers' names that a node knows.
+fn container_state(node: &Node) -> Result<[Value; 2]> {
+    let list =
+        |command| Ok::<_, anyhow::Error>(serde_json::from_str(&run_agent(node, command)?.text)?);
+    Ok([list("network ls -o json")?, list("network names -o json")?])
+}
+
+/// Records two hosts with Docker containers. The driver's unit tests read the copies of its files.
+fn record_containers(old: &Path, into: &Path) -> Result {
+    let mut cluster = Cluster::builder().nodes(2).binaries(old).start()?;
+    let hosts: [Host; 2] = Host::start_all(&cluster)?;
+    for host in &hosts {
+        host.create_network("app", "10.47.1.0/24", &[])?;
+        host.create_network("backend", "10.47.2.0/24", &["--internal"])?;
+    }
+    hosts[0].run("web", &["--network", "app", "--network-alias", "www"])?;
+    hosts[0].sh("docker network connect backend web")?;
+    hosts[1].run("db", &["--network", "backend", "--ip", "10.47.2.200"])?;
+    hosts[0].wait_answer("web", "db", 80, "db")?;
+    hosts[1].wait_answer("db", "web", 80, "web")?;
+    let held = |node| Ok(json!({"node": node_state(node)?, "containers": container_state(node)?}));
+    let states = cluster.nodes().iter().map(held).collect::<Result<Vec<_>>>()?;
+    for (number, host) in (1..).zip(&hosts) {
+        host.stop_daemon(DRIVER)?;
+        cluster.node_mut(number).terminate()?;
+    }
+    save_fixture(&cluster, &states, into)?;
+    for (directory, file) in
+        [("/var/lib/weft", "docker.json"), ("/run/weft", "docker-endpoints.json")]
+    {
+        fs::write(into.join(file), fs::read(hosts[0].path(directory)?.join(file))?)?;
+    }
+    Ok(())
+}
+
+/// Returns the fixture directories of a `kind` that the oldest versions lack.
+fn optional_fixture_dirs(kind: &str) -> Result<Vec<PathBuf>> {
+    let all = fixture_dirs("plain")?.into_iter().map(|plain| plain.with_file_name(kind));
+    let all: Vec<_> = all.filter(|path| path.is_dir()).collect();
+    ensure!(!all.is_empty(), "no version has the fixture `{kind}`");
+    Ok(all)
 }
 
 /// Returns the fixture directory of this `kind` for every recorded version.
@@ -339,11 +384,7 @@ fn shift_timestamps(value: &mut Value, from_ms: u64, now_ms: u64) {
 
 #[test]
 fn the_files_of_optional_features_of_an_earlier_version_are_read_completely() -> Result {
-    // The oldest versions lack these features.
-    let all = fixture_dirs("plain")?.into_iter().map(|plain| plain.with_file_name("features"));
-    let all: Vec<_> = all.filter(|path| path.is_dir()).collect();
-    ensure!(!all.is_empty(), "no fixture has the optional features");
-    for from in all {
+    for from in optional_fixture_dirs("features")? {
         let mut cluster = cluster_with_all_features().range(RANGE).stopped().start()?;
         cluster.api()?.stop()?;
         let before = restore_fixture(&cluster, &from)?.remove(0);
@@ -375,6 +416,26 @@ fn the_files_of_optional_features_of_an_earlier_version_are_read_completely() ->
         let flows = |file: &Value| file["history"]["records"].as_array().map_or(0, Vec::len);
         let rewritten = read_history()?;
         ensure!(flows(&history) > 0 && flows(&rewritten) >= flows(&history), "{rewritten}");
+        assert_all_files_read(node)?;
+    }
+    Ok(())
+}
+
+/// Only one agent starts, so it knows the other host's names only from its own files.
+#[test]
+fn the_networks_and_names_of_an_earlier_version_are_read_completely() -> Result {
+    for from in optional_fixture_dirs("containers")? {
+        let mut cluster = Cluster::builder().nodes(2).stopped().start()?;
+        let before = restore_fixture(&cluster, &from)?.remove(0);
+        let node = cluster.node_mut(1);
+        node.start()?;
+        wait_until("the networks and the names", WAIT_TIMEOUT, || {
+            let now = json!(container_state(node)?);
+            ensure!(now == before["containers"], "{FORMAT_CHANGE_HINT}\n{now}");
+            Ok(true)
+        })?;
+        node.wait_ready(WAIT_TIMEOUT)?;
+        assert_state_kept(&from, &before["node"], &node_state(node)?)?;
         assert_all_files_read(node)?;
     }
     Ok(())

@@ -2,6 +2,7 @@
 //! binaries and runs the tests. Tests that need no other binaries are in `upgrade_state`.
 
 mod common;
+mod containers;
 mod first_packet;
 mod load_balancer;
 mod mixed;
