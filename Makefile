@@ -237,6 +237,8 @@ test-encryption test-host-vm test-kernels: export VM_MODULES := bridge veth vxla
     nf_conntrack_netlink nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq \
     nft_nat nft_numgen nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 \
     nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6
+# A host cannot load modules by name, as dockerd would.
+test-host-vm: export VM_MODULES += br_netfilter
 test-kernels: TEST_BINARIES := programs system
 test-kernels: IGNORED :=
 test-kernels: SUITES := bullseye bookworm
