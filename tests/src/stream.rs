@@ -3,12 +3,14 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::socket::{Shutdown, shutdown};
 use ring::digest;
 use weft_lab::netns::Netns;
 
@@ -35,6 +37,8 @@ fn connect_in(
     let client = from.run(|| TcpStream::connect_timeout(&address, IO_TIMEOUT))?;
     let client = client.with_context(|| format!("{} cannot connect to {address}", from.name()))?;
     let (server, _) = listener.accept()?;
+    // Closing does not free the port while another test's child process still has a copy of the descriptor.
+    shutdown(listener.as_raw_fd(), Shutdown::Both)?;
     for stream in [&client, &server] {
         stream.set_read_timeout(Some(IO_TIMEOUT))?;
         stream.set_write_timeout(Some(IO_TIMEOUT))?;
