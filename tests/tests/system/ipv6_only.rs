@@ -81,7 +81,13 @@ fn a_host_port_is_reachable_from_everywhere() -> Result {
     ] {
         bulk_in(&client, &inside, at, Some(via), 100_000).with_context(|| format!("from {who}"))?;
     }
-    Ok(())
+    // A Conformance spec connects to ::1 from the node's own address.
+    let _server = inside.run(|| std::net::TcpListener::bind(at))??;
+    let source = node.plan.address;
+    let script = format!(
+        "import socket; socket.create_connection(('::1', {HOST_PORT}), 20, ('{source}', 0))"
+    );
+    node.exec(&["python3", "-c", &script]).map(drop)
 }
 
 /// Waits until `agent status` succeeds, and returns its output.

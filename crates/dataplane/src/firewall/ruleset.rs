@@ -323,7 +323,7 @@ fn add_host_port_rules(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &m
     // The kernel does not route packets from ::1 off the node. An immediate rejection is better
     // than a timeout for clients that try ::1 before 127.0.0.1.
     let loopback =
-        Rule::default().family(Family::V6).destination(IpAddr::from(Ipv6Addr::LOCALHOST).into());
+        Rule::default().family(Family::V6).source(IpAddr::from(Ipv6Addr::LOCALHOST).into());
     add("hostports", loopback.verdict(NFT_RETURN, None));
     for (family, on, any, hairpin, words) in [
         (Family::V4, "ports4_on", "ports4", "hairpin4", 1),
