@@ -42,6 +42,12 @@ const HANDLED_FIELDS: [(&str, &str); 6] = [
 /// The options that weft lacks, so that `false` loses nothing.
 const UNSUPPORTED_OPTIONS: [&str; 3] = ["disableMP", "echoMode", "passiveMode"];
 
+/// MetalLB's hold time if a BGPPeer sets none.
+const DEFAULT_HOLD_TIME_S: u64 = 90;
+const FORWARDING_NOTE: &str = "the pools have `forwarding: Proxy`, so pods and network policies see \
+    the same client addresses as with MetalLB; for the clients' own addresses, and connections that \
+    survive a failover, change it to `Symmetric` after the migration";
+
 /// The result of [`convert`].
 #[derive(Debug)]
 pub struct Conversion {
@@ -88,6 +94,7 @@ pub fn convert(input: &Value) -> Result<Conversion> {
     {
         bail!("the result would be invalid: {}", problem.condition.message);
     }
+    converter.notes.push(FORWARDING_NOTE.to_owned());
     Ok(Conversion {
         list: json!({"apiVersion": "v1", "kind": "List", "items": output}),
         notes: converter.notes,
@@ -171,6 +178,13 @@ impl<'a> Converter<'a> {
                 name(pool)
             ));
         }
+        if list(common_value(&layer2, "interfaces")?).len() > 1 {
+            self.notes.push(format!(
+                "the pool {} has several `interfaces`: unlike MetalLB, a node answers for an address \
+                 on only one of them, so each LAN with clients needs a pool of its own",
+                name(pool)
+            ));
+        }
         let aliases: Vec<_> =
             self.of_kind("Community").flat_map(|it| list(&it["spec"]["communities"])).collect();
         let resolve = |community: &'a Value| {
@@ -185,6 +199,7 @@ impl<'a> Converter<'a> {
             "namespaceSelectors": allocation["namespaceSelectors"],
             "serviceSelectors": allocation["serviceSelectors"],
             "announce": announce,
+            "forwarding": "Proxy",
             "nodeSelectors": common_value(&[&layer2[..], &bgp].concat(), "nodeSelectors")?,
             "interfaces": common_value(&layer2, "interfaces")?,
             "routers": common_value(&bgp, "peers")?,
@@ -236,8 +251,9 @@ impl<'a> Converter<'a> {
             "sourceAddress": spec["sourceAddress"],
             "localRouterID": spec["routerID"],
             "passwordKey": has_password.then_some(name),
-            "holdTimeSeconds": hold_time.map(|it| it.as_secs()).filter(|it| *it > 0),
-            "multihop": spec["ebgpMultiHop"],
+            "holdTimeSeconds": hold_time.map(|it| it.as_secs()).filter(|it| *it > 0).unwrap_or(DEFAULT_HOLD_TIME_S),
+            // MetalLB's native mode does not limit the TTL. BFD exists only in its FRR modes, which do.
+            "multihop": spec["ebgpMultiHop"] == true || spec["bfdProfile"].is_null(),
             "nodeSelectors": spec["nodeSelectors"],
             "bfd": spec["bfdProfile"].as_str().map(|it| self.convert_bfd_profile(it)).transpose()?,
         }))

@@ -466,11 +466,11 @@ fn metallb_objects_are_converted_unless_a_setting_would_be_lost() {
     let items = &convert(&input).unwrap().list["items"];
     assert_eq!(
         items[0]["spec"],
-        json!({"addresses": ["192.0.2.0/28"], "avoidBuggyIPs": false, "announce": ["BGP"], "communities": ["1:2"]})
+        json!({"addresses": ["192.0.2.0/28"], "avoidBuggyIPs": false, "announce": ["BGP"], "forwarding": "Proxy", "communities": ["1:2"]})
     );
     assert_eq!(
         items[1]["spec"],
-        json!({"address": "10.0.0.1", "asn": 1, "localASN": 2, "holdTimeSeconds": 90, "passwordKey": "x", "gracefulRestartSeconds": 0})
+        json!({"address": "10.0.0.1", "asn": 1, "localASN": 2, "holdTimeSeconds": 90, "multihop": true, "passwordKey": "x", "gracefulRestartSeconds": 0})
     );
     input["items"][0]["spec"]["aggregationLength"] = json!(24);
     assert!(format!("{:#}", convert(&input).unwrap_err()).contains("aggregationLength"));
@@ -491,7 +491,7 @@ fn every_metallb_field_that_is_not_converted_is_reported() {
     let conversion = convert(&input).unwrap();
     assert_eq!(
         conversion.list["items"][1]["spec"],
-        json!({"address": "10.0.0.1", "asn": 1, "localASN": 3})
+        json!({"address": "10.0.0.1", "asn": 1, "localASN": 3, "holdTimeSeconds": 90, "multihop": true})
     );
     assert_eq!(
         Vec::from_iter(conversion.notes.iter().map(|note| note.split('`').nth(1).unwrap())),
@@ -501,7 +501,8 @@ fn every_metallb_field_that_is_not_converted_is_reported() {
             "later",
             "communities.later",
             "echoMode",
-            "keepaliveTime"
+            "keepaliveTime",
+            "forwarding: Proxy"
         ]
     );
 }
