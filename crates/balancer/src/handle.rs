@@ -29,8 +29,8 @@ use weft_nftables::disabled;
 use weft_overlay::addresses::OverlayAddresses;
 use weft_overlay::liveness::Liveness;
 use weft_policy::engine::IpBlockPolicies;
-use weft_proto::api::Condition;
 use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus};
+use weft_proto::api::{Condition, Reason};
 use weft_proto::frame::Message;
 use weft_proto::wire::bgp::RouteQuery;
 
@@ -212,8 +212,17 @@ impl Balancer {
                 && engine.send(Input::Attachments(attachments(&ipam))).await.is_ok()
             {}
         };
-        // The other nodes' problems become Events on their Nodes.
-        let problems = || consensus.is_leader().then(|| self.problems_by_object());
+        // The other nodes' problems become Events on their Nodes. A fallback is the exception, because only
+        // the address's owner reports it.
+        let problems = || {
+            let mut all = self.problems_by_object();
+            all.retain(|_, conditions| {
+                conditions
+                    .retain(|it| it.reason == Reason::ForwardingFallback || consensus.is_leader());
+                !conditions.is_empty()
+            });
+            (consensus.is_leader() || !all.is_empty()).then_some(all)
+        };
         let follow_routes = route_exchange::run(
             observer.mesh.clone(),
             consensus.clone(),

@@ -38,6 +38,11 @@ impl Subject {
         Problem { subject: Some(self.clone()), ..Problem::new(reason, &format!("{self}: {why}")) }
     }
 
+    /// Returns a problem that causes an Event on the object, but does not degrade the node.
+    pub(crate) fn note(&self, reason: Reason, why: &str) -> Problem {
+        Problem { is_note: true, ..self.problem(reason, why) }
+    }
+
     /// Returns a problem that the object's author can cause. Outside the administrator's namespace,
     /// it does not degrade the node.
     pub(crate) fn author_problem(&self, reason: Reason, why: &str) -> Problem {
@@ -90,6 +95,9 @@ impl Problem {
             }
             Reason::EndpointsExcluded => {
                 "fix that node, or run an endpoint on a node that may announce the address; `agent explain EndpointsExcluded` has the details"
+            }
+            Reason::ForwardingFallback => {
+                "remove the cause, or accept it with the annotation `weft.io/forwarding: Proxy` on the Service"
             }
             Reason::EgressGatewayMissing => {
                 "set `gateways` in the AddressPool to the router of the address's subnet, or add a default route through it with a higher metric"

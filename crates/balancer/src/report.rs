@@ -13,9 +13,10 @@ use weft_proto::names::format_mac;
 
 use crate::plan::Context;
 use crate::plan::addresses::{VirtualIp, VirtualIps};
-use crate::plan::frontends::ServiceAddress;
+use crate::plan::frontends::{PROXY_IS_CONFIGURED, ServiceAddress};
 use crate::plan::host::{HostView, ProbeTargets};
 use crate::plan::node_mode::{IPVS_CONFLICT, conflicts_with_ipvs};
+use crate::plan::return_path::own_capabilities;
 use crate::problem::Problem;
 
 /// Maximum number of addresses that one update logs. A failover can move thousands.
@@ -106,8 +107,10 @@ pub(crate) fn address_problems(context: Context<'_>, all: &VirtualIps<'_>) -> Ve
         Some(ip.users().next()?.problem(reason, &why))
     };
     let mut problems = Vec::from_iter(all.iter().filter_map(check));
-    let services = all.values().flat_map(|ip| &ip.services);
-    problems.extend(services.filter_map(|service| exclusion_problem(context, service)));
+    for service in all.values().flat_map(|ip| &ip.services) {
+        problems.extend(exclusion_problem(context, service));
+        problems.extend(fallback_note(context, service));
+    }
     let loss = context.lan.report.describe_heartbeat_loss();
     problems.extend(loss.map(|why| Problem::new(Reason::HeartbeatsFiltered, &why)));
     if conflicts_with_ipvs(context) {
@@ -123,14 +126,30 @@ fn exclusion_problem(context: Context<'_>, service: &ServiceAddress) -> Option<P
     let why = service.exclusion_reason.as_ref()?;
     let is_owner = context.history.owner(service.address) == Some(&context.cluster.me);
     let message = format!(
-        "some endpoints get no connections to {} through this node, because {why}, and SNAT would defeat an ipBlock in a NetworkPolicy",
+        "some endpoints get no connections to {} through this node, because they would need SNAT: {why}",
         service.address
     );
     Some(if is_owner && !service.has_endpoints {
         service.service.author_problem(Reason::EndpointsExcluded, &message)
     } else {
-        Problem::note(Reason::EndpointsExcluded, &format!("{}: {message}", service.service))
+        service.service.note(Reason::EndpointsExcluded, &message)
     })
+}
+
+/// Returns a note if this node gets the clients' packets, and uses another mode than the configured one.
+fn fallback_note(context: Context<'_>, service: &ServiceAddress) -> Option<Problem> {
+    let why = service.proxy_reason.as_ref().filter(|why| *why != PROXY_IS_CONFIGURED)?;
+    let is_reporter = match context.history.owner(service.address) {
+        Some(owner) => owner == context.cluster.me,
+        // With BGP, all nodes get packets. One report is enough, unless this node is the cause.
+        None => {
+            let own = own_capabilities(context).forwarding_obstacle(Family::of(service.address));
+            context.cluster.is_leader || own.is_some()
+        }
+    };
+    let message =
+        format!("new connections to {} fall back to `Proxy` forwarding: {why}", service.address);
+    is_reporter.then(|| service.service.note(Reason::ForwardingFallback, &message))
 }
 
 fn check_address(

@@ -59,8 +59,8 @@ pub struct Report {
     pub neighbors: BTreeMap<String, BTreeSet<NodeKey>>,
     /// The interfaces that have been listening long enough for `neighbors` to be complete.
     pub settled_interfaces: BTreeSet<String>,
-    /// The former owners whose kernel has stopped responding.
-    pub failed: BTreeSet<NodeKey>,
+    /// The former owners whose kernel has stopped responding, with the interfaces on which it has.
+    pub failed: BTreeMap<NodeKey, BTreeSet<String>>,
     /// The requested addresses that `agent api-vip` has claimed on another host.
     pub api_vips: BTreeSet<IpAddr>,
     /// The interfaces on which the heartbeats of another node do not arrive, each with its MAC.
@@ -300,9 +300,9 @@ impl Announcer {
             report
                 .settled_interfaces
                 .extend(election.knows_all_neighbors().then(|| interface.name.clone()));
-            report.failed.extend(
-                election.neighbors().filter_map(|(node, has_failed)| has_failed.then_some(node)),
-            );
+            for (node, _) in election.neighbors().filter(|(_, has_failed)| *has_failed) {
+                report.failed.entry(node).or_default().insert(interface.name.clone());
+            }
         }
         report
     }

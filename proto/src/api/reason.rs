@@ -112,6 +112,7 @@ reasons! {
         EgressIpBlocked,
         EgressPortsLow,
         EndpointsExcluded,
+        ForwardingFallback,
         Exhausted [KeepsOut],
         FixedAddressIgnored,
         FixedAddressLost,

@@ -249,7 +249,9 @@ fn without_drains(frontends: &Frontends, fresh: &Frontends) -> Frontends {
     result.retain(|frontend, backends| fresh.contains_key(frontend) || !backends.lacks_endpoints);
     for (frontend, backends) in &mut result {
         if let Some(fresh) = fresh.get(frontend) {
-            Rc::make_mut(backends).ring.retain(|node| fresh.ring.contains(node));
+            let backends = Rc::make_mut(backends);
+            backends.ring.retain(|node| fresh.ring.contains(node));
+            backends.is_ring_partial &= fresh.is_ring_partial;
         }
     }
     result
@@ -397,5 +399,31 @@ fn any_history_of_failovers_and_restarts_ends_like_a_fresh_start() {
         }
         world.finish_drains();
         assert_eq!(world.kernel, world.fresh_frontends(), "seed {seed}");
+    }
+}
+
+/// The service proxy gets the connections of a port that has no frontend, or that stays here without an endpoint.
+#[test]
+fn no_change_of_endpoints_nodes_or_settings_hands_a_filtered_service_to_the_proxy() {
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut world = World::start();
+    world.cluster.ip_block_namespaces = Some(["shop".to_owned()].into());
+    let members = world.cluster.members.clone();
+    for _ in 0..300 {
+        world.cluster.members.clone_from(&members);
+        world.cluster.members.retain(|name, _| name == "n1" || rng.random_ratio(2, 3));
+        for member in world.cluster.members.values_mut() {
+            member.capabilities.get_or_insert_default().lacks_dup = rng.random_ratio(1, 4);
+        }
+        world.set_failed(&NODES[rng.random_range(1..4)..][..rng.random_range(0..2)]);
+        let affinity = if rng.random() { "ClientIP" } else { "None" };
+        world.put_service(1, &json!({"sessionAffinity": affinity}));
+        let endpoints = [(1, true), (2, rng.random())].map(|(host, is_ready)| {
+            endpoint(rng.random_range(0..4), host, &json!({"ready": is_ready}))
+        });
+        world.put_endpoints(1, &endpoints);
+        let backends = world.backends();
+        let may_stay = backends.stays_local || backends.weights.contains_key(&NodeKey::of("n1"));
+        assert!(!backends.uses_proxy && (!may_stay || !backends.local.is_empty()), "{backends:?}");
     }
 }

@@ -203,6 +203,22 @@ impl RuleBuilder<'_> {
         )
     }
 
+    /// Loads the frontend, and then the bucket of the client's address alone.
+    pub(super) fn load_client_bucket(&self, range: &Range<u32>, seed: u32) -> Rule {
+        let client = self.register_after_frontend();
+        self.load_flow(rule(), Headers::Outer).hash(
+            client,
+            4 * self.address_registers(),
+            range,
+            seed,
+        )
+    }
+
+    /// Matches a request whose frontend is in the set.
+    pub(super) fn is_frontend_in(&self, rule: Rule, set: &str) -> Rule {
+        self.is_in(self.load_frontend(rule, Headers::Outer), set)
+    }
+
     /// Returns the offsets of the quoted protocol, destination address and ports in an ICMP error.
     pub(super) fn quoted_offsets(&self, headers: Headers) -> (u32, u32, u32) {
         let offsets = match (self.family, headers) {

@@ -143,6 +143,9 @@ impl RuleBuilder<'_> {
         let mut rules = vec![
             self.is_from_any_of(rule(), ADDRESSES).goto("reply"),
             self.is_reply_to_virtual_ip().goto("reply-to-virtual-ip"),
+            // A copied reply that is too large causes no ICMP error that reaches the pod. So the client's MSS
+            // must fit this node's route to the client, which the kernel looks up here.
+            self.to_any_of(rule().syn().l4proto(IPPROTO_TCP), ADDRESSES).clamp_mss(),
         ];
         if self.family == Family::V4 {
             let datagram = rule().l4proto(IPPROTO_UDP).load_original_daddr(self.family, REG);
@@ -196,8 +199,12 @@ impl RuleBuilder<'_> {
             rule().jump("prepare-copy"),
             self.send_to_gateway(gateway_key),
         ]);
+        // The kernel routes no packet whose source is local, as a floating IP can be.
+        let copy =
+            |rule: Rule| discard(self.duplicate(rule.load_address(false, self.family, REG), None));
+        rules.extend(self.fragmentable_datagram(MIN_MTU).map(|large| copy(large.source_local())));
         rules.extend(self.fragmentable_datagram(MIN_MTU).map(accept));
-        rules.push(discard(self.duplicate(rule().load_address(false, self.family, REG), None)));
+        rules.push(copy(rule()));
         ChainSpec::new("returned", rules)
     }
 

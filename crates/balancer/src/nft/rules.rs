@@ -8,6 +8,7 @@
 //!                        └─► reply to an egress IP: send
 //! ```
 //!
+//! - `redirect` passes on a new connection that another node has sent here, if this node has no endpoint.
 //! - `resume` handles TCP segments other than SYNs whose connection is not on this node.
 //! - `search` forwards them around the ring of the nodes with endpoints.
 //! - `orphan` drops them if no node has the connection, and later sends a reset.
@@ -68,12 +69,15 @@ impl RuleBuilder<'_> {
         ];
         chains.extend(self.nat_chains(&inputs.overlay));
         chains.extend(egress.chains());
-        let entry = [
-            self.to_any_of(rule(), ADDRESSES).goto("inbound"),
-            self.is_from_any_of(rule().iif_prefix(VXLAN), ADDRESSES).goto("returned"),
-        ];
+        let entry = |start: fn() -> Rule| {
+            [
+                self.to_any_of(start(), ADDRESSES).goto("inbound"),
+                self.is_from_any_of(start().iif_prefix(VXLAN), ADDRESSES).goto("returned"),
+            ]
+        };
         chains.extend([
-            ChainSpec::at(Stage::BalancerInbound, entry),
+            ChainSpec::at(Stage::BalancerInvalid, entry(|| rule().invalid())),
+            ChainSpec::at(Stage::BalancerInbound, entry(rule)),
             self.inbound_chain(inputs),
             self.source_ranges_chain(prefix_lens),
             self.orphan_chain(),
@@ -111,7 +115,7 @@ impl RuleBuilder<'_> {
     }
 
     fn inbound_chain(&self, inputs: &RuleInputs) -> ChainSpec {
-        let frontend_in = |set| self.is_in(self.load_frontend(rule(), Headers::Outer), set);
+        let frontend_in = |set| self.is_frontend_in(rule(), set);
         let mut rules = vec![
             // The service proxy handles clients on this node.
             accept(rule().iif_group(POD_GROUP)),
@@ -144,15 +148,16 @@ impl RuleBuilder<'_> {
         ChainSpec::new(&headers.chain("error"), rules)
     }
 
-    fn new_connection_chains(&self) -> [ChainSpec; 2] {
-        let frontend_in = |set| self.is_in(self.load_frontend(rule(), Headers::Outer), set);
+    fn new_connection_chains(&self) -> [ChainSpec; 5] {
+        let frontend_in = |set| self.is_frontend_in(rule(), set);
         let node = self.register_after_flow();
         let balance = [
             rule().tcp_not_syn().goto("resume"),
             frontend_in(RESTRICTED).jump("source-ranges"),
+            self.is_frontend_in(from_other_node(), REMOTE_ONLY).goto("redirect"),
             accept(from_other_node()),
             self.is_node_in(
-                self.recall_node(rule().l4proto(IPPROTO_UDP), Headers::Outer),
+                self.recall_node(rule().l4proto(IPPROTO_UDP), Headers::Outer, FLOWS),
                 Headers::Outer,
                 RING,
             )
@@ -168,10 +173,34 @@ impl RuleBuilder<'_> {
         ];
         let deliver = [
             accept(self.is_for_me().set_priority(0)),
-            self.remember_node(rule()),
+            self.remember_node(rule(), FLOWS),
+            self.record_start(),
             rule().goto("send"),
         ];
-        [ChainSpec::new("balance", balance), ChainSpec::new("deliver", deliver)]
+        let redirect = [
+            // This node has already sent the packet once, so the nodes would pass it back and forth.
+            discard(self.is_in(self.load_flow(rule(), Headers::Outer), SEARCH_STARTS)),
+            rule().jump("choose"),
+            self.remember_node(rule(), REDIRECTED),
+            rule().goto("send"),
+        ];
+        // The segment gets a new conntrack entry. If the pod does not know the connection, it sends a reset.
+        let pick_up = [frontend_in(RESTRICTED).jump("source-ranges"), accept(rule())];
+        let by_client = NODE_BUCKETS.iter().map(|range| {
+            leave(self.choose_node_by(self.load_client_bucket(range, NODE_HASH_SEED), BUCKETS))
+        });
+        [
+            ChainSpec::new("balance", balance),
+            ChainSpec::new("deliver", deliver),
+            ChainSpec::new("redirect", redirect),
+            ChainSpec::new("pick-up", pick_up),
+            ChainSpec::new("choose-by-client", by_client.chain([discard(rule())])),
+        ]
+    }
+
+    /// Records that this node has passed on a client's packet, which may come back through the tunnel.
+    fn record_start(&self) -> Rule {
+        self.load_flow(rule().not_iif_prefix(VXLAN), Headers::Outer).update_set(SEARCH_STARTS, REG)
     }
 
     /// Returns the chains that find the node of an existing connection that this node lacks.
@@ -181,30 +210,37 @@ impl RuleBuilder<'_> {
             self.choose_node_by(self.load_bucket(headers, range, NODE_HASH_SEED), BUCKETS)
                 .verdict(NFT_RETURN, None)
         });
-        let recalled = self.recall_node(rule(), headers);
-        let start =
-            self.load_flow(rule().not_iif_prefix(VXLAN), headers).update_set(SEARCH_STARTS, REG);
+        let is_request = headers == Headers::Outer;
+        let send_to_recalled = |rule, map| {
+            let recalled = self.recall_node(rule, headers, map);
+            if is_request { self.remember_node(recalled, map) } else { recalled }.goto("send")
+        };
+        let lacks_entry = rule().not_iif_prefix(VXLAN).first_request();
         let resume_rules = [
-            from_other_node().goto(&search),
-            if headers == Headers::Outer { self.remember_node(recalled) } else { recalled }
-                .goto("send"),
-            rule().jump(&choose),
-            self.is_for_me().goto(&search),
-            rule().goto("send"),
+            is_request.then(|| self.record_start()),
+            Some(send_to_recalled(from_other_node(), REDIRECTED)),
+            Some(from_other_node().goto(&search)),
+            Some(send_to_recalled(rule(), FLOWS)),
+            is_request.then(|| self.is_frontend_in(lacks_entry, LOCAL_ONLY).goto("pick-up")),
+            Some(rule().jump(&choose)),
+            Some(self.is_for_me().goto(&search)),
+            Some(rule().goto("send")),
         ];
+        let by_client =
+            is_request.then(|| self.is_frontend_in(rule(), AFFINITY).goto("choose-by-client"));
         let is_last = self.is_node_in(rule(), headers, SEARCH_ENDS);
         let search_rules = [
             rule().jump(&choose),
-            if headers == Headers::Outer { is_last.goto("orphan") } else { discard(is_last) },
+            if is_request { is_last.goto("orphan") } else { discard(is_last) },
             self.choose_node_by(self.load_frontend(rule(), headers), SUCCESSORS).goto("send"),
             discard(rule()),
         ];
         [
-            ChainSpec::new(&choose, by_bucket.chain([discard(rule())])),
             ChainSpec::new(
-                &resume,
-                (headers == Headers::Outer).then_some(start).into_iter().chain(resume_rules),
+                &choose,
+                by_client.into_iter().chain(by_bucket).chain([discard(rule())]),
             ),
+            ChainSpec::new(&resume, resume_rules.into_iter().flatten()),
             ChainSpec::new(&search, search_rules),
         ]
     }
@@ -214,6 +250,7 @@ impl RuleBuilder<'_> {
         ChainSpec::new(
             "orphan",
             [
+                discard(self.is_frontend_in(rule(), PARTIAL_RINGS)),
                 discard(self.is_in(flow(rule()), RECENT_ORPHANS)),
                 self.is_in(flow(rule()), ORPHANS).reject_with_reset(),
                 flow(flow(rule()).add_to_set(RECENT_ORPHANS, REG)).add_to_set(ORPHANS, REG),
@@ -283,16 +320,25 @@ impl RuleBuilder<'_> {
         ChainSpec::new("client-snat", rules)
     }
 
-    fn nat_chains(&self, overlay: &[IpAddr]) -> [ChainSpec; 5] {
-        let translate = ENDPOINT_BUCKETS.iter().map(|range| {
-            let endpoint =
-                self.lookup(self.load_bucket(Headers::Outer, range, ENDPOINT_HASH_SEED), ENDPOINTS);
-            endpoint.dnat(self.family, REG, REG + self.address_registers())
-        });
+    fn nat_chains(&self, overlay: &[IpAddr]) -> [ChainSpec; 6] {
+        let dnat = |bucket| {
+            self.lookup(bucket, ENDPOINTS).dnat(self.family, REG, REG + self.address_registers())
+        };
+        let by_client =
+            ENDPOINT_BUCKETS.map(|range| dnat(self.load_client_bucket(&range, ENDPOINT_HASH_SEED)));
+        let mut translate = vec![
+            accept(rule().iif_group(POD_GROUP)),
+            accept(self.is_frontend_in(rule().not_iif_prefix(VXLAN), PROXIED)),
+            self.is_frontend_in(rule(), AFFINITY).goto("translate-by-client"),
+        ];
+        translate.extend(
+            ENDPOINT_BUCKETS
+                .map(|range| dnat(self.load_bucket(Headers::Outer, &range, ENDPOINT_HASH_SEED))),
+        );
         let own = overlay.iter().find(|it| Family::of(**it) == self.family);
         let answer_ping =
             own.map(|it| self.icmp(if self.family.is_ipv6() { 128 } else { 8 }).dnat_to(*it));
-        let frontend = self.is_in(self.load_frontend(rule(), Headers::Outer), FRONTENDS);
+        let frontend = self.is_frontend_in(rule(), FRONTENDS);
         let unserved = [accept(rule().destination_local())].into_iter().chain(answer_ping).chain([
             // The service proxy may not have the Service yet.
             discard(
@@ -310,10 +356,8 @@ impl RuleBuilder<'_> {
             entry(Stage::BalancerDnat, ADDRESSES, "translate"),
             entry(Stage::BalancerPreroutingUnserved, CLAIMED, "unserved"),
             entry(Stage::BalancerOutputUnserved, CLAIMED, "unserved"),
-            ChainSpec::new(
-                "translate",
-                [accept(rule().iif_group(POD_GROUP))].into_iter().chain(translate),
-            ),
+            ChainSpec::new("translate", translate),
+            ChainSpec::new("translate-by-client", by_client),
             ChainSpec::new("unserved", unserved),
         ]
     }
@@ -336,17 +380,18 @@ impl RuleBuilder<'_> {
         ChainSpec::new("source-ranges", prefix_lens.iter().map(allow).chain([discard(rule())]))
     }
 
-    /// Chooses the node to which this node sent the connection before, unless that has failed.
-    fn recall_node(&self, rule: Rule, headers: Headers) -> Rule {
+    /// Chooses the node to which this node sent the connection before. Even if that node seems to have failed,
+    /// no other one can continue the connection.
+    fn recall_node(&self, rule: Rule, headers: Headers, map: &str) -> Rule {
         self.is_in(
-            self.choose_node_by(self.load_flow(rule, headers), FLOWS).load_priority(REG),
-            WORKING,
+            self.choose_node_by(self.load_flow(rule, headers), map).load_priority(REG),
+            MEMBERS,
         )
     }
 
-    fn remember_node(&self, rule: Rule) -> Rule {
+    fn remember_node(&self, rule: Rule, map: &str) -> Rule {
         self.load_flow(rule, Headers::Outer).load_priority(self.register_after_flow()).update_map(
-            FLOWS,
+            map,
             REG,
             self.register_after_flow(),
             FLOW_TIMEOUT,

@@ -24,8 +24,8 @@ pub(super) const ADDRESSES: &str = "addresses";
 pub(super) const CLAIMED: &str = "claimed";
 /// Maps a node to its overlay address.
 pub(super) const GATEWAYS: &str = "gateways";
-/// The nodes that have not failed.
-pub(super) const WORKING: &str = "working";
+/// All nodes of the cluster.
+pub(super) const MEMBERS: &str = "members";
 pub(super) const FRONTENDS: &str = "frontends";
 /// The frontends whose replies return through the previous hop.
 pub(super) const SYMMETRIC: &str = "symmetric";
@@ -33,6 +33,16 @@ pub(super) const SYMMETRIC: &str = "symmetric";
 pub(super) const ENDPOINTLESS: &str = "endpointless";
 /// The frontends whose new connections stay on this node.
 pub(super) const STAYS_LOCAL: &str = "stays-local";
+/// The frontends whose new connections from clients go to the service proxy.
+pub(super) const PROXIED: &str = "proxied";
+/// The frontends whose buckets depend only on the client's address.
+pub(super) const AFFINITY: &str = "affinity";
+/// The frontends that have endpoints only on other nodes.
+pub(super) const REMOTE_ONLY: &str = "remote-only";
+/// The frontends whose connections can only be on this node.
+pub(super) const LOCAL_ONLY: &str = "local-only";
+/// The frontends whose ring lacks a node that may have connections.
+pub(super) const PARTIAL_RINGS: &str = "partial-rings";
 /// The frontends that have source ranges.
 pub(super) const RESTRICTED: &str = "restricted";
 /// A frontend, and the first and last address of a range that may use it.
@@ -49,10 +59,12 @@ pub(super) const SUCCESSORS: &str = "successors";
 pub(super) const SEARCH_ENDS: &str = "search-ends";
 /// Maps a connection that began on this node to the node that was chosen for it.
 pub(super) const FLOWS: &str = "flows";
+/// The same for a connection that another node sent here, when this node had no endpoint for it.
+pub(super) const REDIRECTED: &str = "redirected";
 /// The TCP connections that no node has, and those of them that were first seen only recently.
 pub(super) const ORPHANS: &str = "orphans";
 pub(super) const RECENT_ORPHANS: &str = "recent-orphans";
-/// The TCP connections that this node has just passed on from a client.
+/// The connections that this node has just passed on from a client.
 pub(super) const SEARCH_STARTS: &str = "search-starts";
 /// The other nodes that pass on replies.
 pub(super) const RETURNING: &str = "returning";
@@ -106,11 +118,16 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(ADDRESSES, &[ip], &[]),
         SetSpec::new(CLAIMED, &[ip], &[]),
         SetSpec::new(GATEWAYS, &[CLASSID], &[ip]),
-        SetSpec::new(WORKING, &[CLASSID], &[]),
+        SetSpec::new(MEMBERS, &[CLASSID], &[]),
         by_frontend(FRONTENDS, &[], &[]),
         by_frontend(SYMMETRIC, &[], &[]),
         by_frontend(ENDPOINTLESS, &[], &[]),
         by_frontend(STAYS_LOCAL, &[], &[]),
+        by_frontend(PROXIED, &[], &[]),
+        by_frontend(AFFINITY, &[], &[]),
+        by_frontend(REMOTE_ONLY, &[], &[]),
+        by_frontend(LOCAL_ONLY, &[], &[]),
+        by_frontend(PARTIAL_RINGS, &[], &[]),
         by_frontend(RESTRICTED, &[], &[]),
         by_frontend(SOURCE_RANGES, &[ip, ip], &[]),
         // `mark` stands in for the bucket, because `nft` has no sized integer type.
@@ -120,6 +137,7 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         by_frontend(SUCCESSORS, &[], &[CLASSID]),
         by_frontend(SEARCH_ENDS, &[CLASSID], &[]),
         by_flow(FLOWS, &[CLASSID]).dynamic(MAX_FLOWS, FLOW_TIMEOUT),
+        by_flow(REDIRECTED, &[CLASSID]).dynamic(MAX_FLOWS, FLOW_TIMEOUT),
         by_flow(ORPHANS, &[]).dynamic(MAX_ORPHANS, ORPHAN_TIMEOUT),
         by_flow(RECENT_ORPHANS, &[]).dynamic(MAX_ORPHANS, ORPHAN_GRACE_PERIOD),
         by_flow(SEARCH_STARTS, &[]).dynamic(MAX_FLOWS, SEARCH_START_TIMEOUT),
@@ -165,10 +183,20 @@ pub(super) fn frontend_elements(
         value: value.into(),
     };
     let Backends { weights, ring, local, stays_local, source_ranges, .. } = backends;
-    let mut all = vec![element(FRONTENDS, &[], &[])];
-    all.extend(stays_local.then(|| element(STAYS_LOCAL, &[], &[])));
-    all.extend(backends.is_symmetric.then(|| element(SYMMETRIC, &[], &[])));
-    all.extend(backends.lacks_endpoints.then(|| element(ENDPOINTLESS, &[], &[])));
+    let is_only_node = !backends.is_ring_partial && ring.iter().eq([&me]);
+    let flags = [
+        (FRONTENDS, true),
+        (STAYS_LOCAL, *stays_local),
+        (SYMMETRIC, backends.is_symmetric),
+        (ENDPOINTLESS, backends.lacks_endpoints),
+        (PROXIED, backends.uses_proxy),
+        (AFFINITY, backends.has_affinity),
+        (REMOTE_ONLY, local.is_empty() && !stays_local),
+        (LOCAL_ONLY, !local.is_empty() && is_only_node),
+        (PARTIAL_RINGS, backends.is_ring_partial),
+    ];
+    let sets = flags.into_iter().filter(|(_, is_set)| *is_set);
+    let mut all = Vec::from_iter(sets.map(|(set, _)| element(set, &[], &[])));
     if let Some(ranges) = source_ranges {
         all.push(element(RESTRICTED, &[], &[]));
         all.extend(ranges.iter().map(|it| {
@@ -243,9 +271,7 @@ fn node_state_elements(family: Family, context: Context<'_>) -> Vec<Element> {
     let mut all = Vec::new();
     for (name, member) in &context.cluster.members {
         let node = encode_node(NodeKey::of(name));
-        if !context.has_node_failed(name) {
-            all.push(element(WORKING, &[&node], &[]));
-        }
+        all.push(element(MEMBERS, &[&node], &[]));
         if can_return_through(context, name, family) {
             all.extend([
                 element(RETURNING, &[&node], &[]),

@@ -6,10 +6,11 @@ use std::rc::Rc;
 
 use ipnet::IpNet;
 use weft_layer2::NodeKey;
-use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_netlink::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
 use weft_proto::Family;
 
 use super::Context;
+use super::fallback::{PortFacts, Reach, uses_proxy};
 use super::node_mode::ipvs_addresses;
 use super::return_path::own_capabilities;
 use crate::cluster::AgentState;
@@ -20,6 +21,8 @@ use weft_kube::services::{Candidates, Endpoint, Service};
 /// Maximum number of ports and source ranges of a Service that the load balancer forwards.
 const MAX_PORTS: usize = 128;
 const MAX_SOURCE_RANGES: usize = 256;
+/// The [`ServiceAddress::proxy_reason`] if the Service or its pool asks for `Proxy`.
+pub(crate) const PROXY_IS_CONFIGURED: &str = "configured";
 
 /// A destination that clients connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,12 +38,18 @@ pub(crate) struct Backends {
     pub weights: BTreeMap<NodeKey, usize>,
     /// The nodes that may have connections. A TCP segment visits them in order to find its own.
     pub ring: BTreeSet<NodeKey>,
-    /// This node's endpoints for new connections. Without any, the service proxy chooses one.
+    /// Whether the ring lacks a node that may have connections, so that a failed search proves nothing.
+    pub is_ring_partial: bool,
+    /// This node's endpoints for the new connections that it keeps, or that another node sends to it.
     pub local: Vec<SocketAddr>,
     /// The endpoints that existing UDP flows may keep using. Empty for TCP.
     pub serving: BTreeSet<SocketAddr>,
     /// Whether new connections stay on the node that receives them.
     pub stays_local: bool,
+    /// Whether the service proxy handles the new connections that clients send to this node.
+    pub uses_proxy: bool,
+    /// Whether all connections of a client go to the same endpoint.
+    pub has_affinity: bool,
     /// Whether no endpoint takes new connections.
     pub lacks_endpoints: bool,
     /// Whether replies return through the node that received the request.
@@ -153,14 +162,14 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn plan(&self) -> ServiceAddress {
-        let (unsupported, is_local) = (self.unsupported_setting(), self.service.has_local_policy());
+        let unsupported = self.unsupported_setting();
         let mut plan = ServiceAddress {
             service: Subject::new("Service", &self.service.metadata),
             address: self.address,
             frontends: Vec::new(),
             has_endpoints: false,
-            prefers_other_node: is_local,
-            proxy_reason: unsupported.clone(),
+            prefers_other_node: self.service.has_local_policy(),
+            proxy_reason: unsupported.map(str::to_owned),
             exclusion_reason: None,
             is_symmetric: self.is_symmetric(),
             detached_nodes: BTreeSet::new(),
@@ -168,62 +177,97 @@ impl Planner<'_> {
         // With more ports, the service proxy forwards, and the first ones show whether it has endpoints.
         for port in self.service.spec.ports.iter().take(MAX_PORTS) {
             let slices = self.context.objects.slices_of(self.key);
-            let all = Candidates::collect(slices, port, Family::of(self.address), None);
-            let exclusion = |endpoint: &Endpoint| {
-                self.find_exclusion(&endpoint.node).filter(|_| unsupported.is_none())
-            };
-            let endpoints = all.filter(|endpoint| exclusion(endpoint).is_none());
-            plan.exclusion_reason =
-                plan.exclusion_reason.or(all.iter().find_map(|(_, endpoint)| exclusion(endpoint)));
-            let is_blocked = endpoints.usable().is_empty() && !all.usable().is_empty();
+            let mut endpoints = Candidates::collect(slices, port, Family::of(self.address), None);
+            if let Some(number) = port.number().filter(|_| unsupported.is_none()) {
+                let protocol = match port.protocol() {
+                    "UDP" => IPPROTO_UDP,
+                    "SCTP" => IPPROTO_SCTP,
+                    _ => IPPROTO_TCP,
+                };
+                let frontend = Frontend { address: (self.address, number).into(), protocol };
+                endpoints = self.add_frontend(&mut plan, frontend, endpoints);
+            }
+            let is_local = self.service.has_local_policy();
             let eligible = endpoints.filter(|endpoint| !is_local || self.is_on_this_node(endpoint));
             plan.has_endpoints |= !eligible.usable().is_empty();
             plan.prefers_other_node &= eligible.iter().all(|(_, endpoint)| !endpoint.is_ready);
-            let Some(number) = port.number().filter(|_| unsupported.is_none()) else { continue };
-            let unable = endpoints.filter(|endpoint| !self.can_reply(&endpoint.node));
-            plan.detached_nodes
-                .extend(unable.iter().map(|(_, endpoint)| NodeKey::of(&endpoint.node)));
-            let mut serving =
-                endpoints.iter().filter(|(_, endpoint)| !is_local && endpoint.is_serving);
-            let obstacle = serving.find_map(|(_, endpoint)| self.find_obstacle(endpoint));
-            let protocol = if port.protocol() == "UDP" { IPPROTO_UDP } else { IPPROTO_TCP };
-            let mut backends = self.backends(&endpoints, protocol);
-            if obstacle.is_some() {
-                (backends.local, backends.stays_local) = (Vec::new(), true);
-            }
-            if is_blocked {
-                // Without buckets, the rules drop new connections before the service proxy sees them.
-                (backends.weights, backends.stays_local) = (BTreeMap::new(), false);
-            }
-            plan.proxy_reason = plan.proxy_reason.or(obstacle);
-            if !backends.ring.is_empty() || is_blocked {
-                plan.frontends.push((
-                    Frontend { address: (self.address, number).into(), protocol },
-                    Rc::new(backends),
-                ));
-            }
         }
         plan.prefers_other_node |= plan.exclusion_reason.is_some() && !plan.has_endpoints;
         plan
     }
 
-    /// Returns true if SNAT could let in a client that a network policy denies.
-    fn needs_client_ip(&self) -> bool {
-        let namespace = self.key.split_once('/').map_or("", |(namespace, _)| namespace);
-        self.context.history.ip_block_namespaces.contains(namespace)
+    /// Plans one port, and returns the endpoints that its new connections can reach.
+    fn add_frontend<'a>(
+        &self,
+        plan: &mut ServiceAddress,
+        frontend: Frontend,
+        all: Candidates<'a>,
+    ) -> Candidates<'a> {
+        let detached = all.filter(|endpoint| !self.can_reply(&endpoint.node));
+        plan.detached_nodes
+            .extend(detached.iter().map(|(_, endpoint)| NodeKey::of(&endpoint.node)));
+
+        let own_obstacle = self.find_own_obstacle();
+        let find_obstacle =
+            |endpoint: &Endpoint| self.find_obstacle(endpoint, own_obstacle.as_deref());
+        let obstacles =
+            Vec::from_iter(all.usable().iter().map(|(_, endpoint)| find_obstacle(endpoint)));
+        let affinity = self.has_affinity().then(|| "session affinity".to_owned());
+        let preference = affinity.or(own_obstacle.clone());
+        let reach = |obstacle: &Option<_>| {
+            obstacle.as_ref().map_or(Reach::Forwardable, |(reach, _)| *reach)
+        };
+        let is_proxied = uses_proxy(&PortFacts {
+            needs_client_ip: self.needs_client_ip(),
+            // With `Direct`, nodes outside the LAN are a permanent layout rather than a fault.
+            prefers_proxy: preference.is_some()
+                || self.forwarding == Forwarding::Direct && obstacles.iter().any(Option::is_some),
+            endpoints: obstacles.iter().map(reach).collect(),
+        });
+        let obstacle = obstacles.into_iter().flatten().next().map(|(_, why)| why);
+
+        let forwardable = all.filter(|endpoint| find_obstacle(endpoint).is_none());
+        let mut backends = self.backends(&all, &forwardable, frontend.protocol);
+        let must_avoid_proxy = self.needs_client_ip() && !is_proxied && !all.usable().is_empty();
+        let is_blocked = must_avoid_proxy && backends.lacks_endpoints;
+        if is_blocked {
+            // Without buckets, the rules drop new connections before the service proxy sees them.
+            (backends.weights, backends.stays_local) = (BTreeMap::new(), false);
+        }
+        if is_proxied {
+            // The frontend stays, for the connections that were opened before the fallback.
+            (backends.uses_proxy, backends.stays_local) = (true, true);
+            backends.lacks_endpoints = all.usable().is_empty();
+            plan.proxy_reason = plan.proxy_reason.take().or(preference).or(obstacle);
+        } else {
+            plan.exclusion_reason = plan.exclusion_reason.take().or(obstacle);
+        }
+        let never_forwards =
+            is_proxied && (self.context.host.lacks_dup || frontend.protocol == IPPROTO_SCTP);
+        if is_blocked || !backends.ring.is_empty() && !never_forwards {
+            plan.frontends.push((frontend, Rc::new(backends)));
+        }
+        if is_proxied { all } else { forwardable }
     }
 
-    /// Returns why the endpoints on a node are left out: only the service proxy could reach them.
-    fn find_exclusion(&self, node: &str) -> Option<String> {
-        let me = &self.context.cluster.me;
-        if node == me || !self.needs_client_ip() {
-            return None;
+    /// Returns true if the service proxy's SNAT could let in a client that a network policy denies.
+    fn needs_client_ip(&self) -> bool {
+        let namespace = self.key.split_once('/').map_or("", |(namespace, _)| namespace);
+        !self.service.has_local_policy()
+            && self.context.history.ip_block_namespaces.contains(namespace)
+    }
+
+    fn has_affinity(&self) -> bool {
+        self.service.spec.session_affinity == "ClientIP"
+    }
+
+    /// Returns why this node cannot forward the Service's connections to any other node.
+    fn find_own_obstacle(&self) -> Option<String> {
+        if self.service.spec.ports.iter().any(|port| port.protocol() == "SCTP") {
+            return Some("SCTP".to_owned());
         }
-        let own = own_capabilities(self.context).forwarding_obstacle(Family::of(self.address));
-        let (node, why) = own
-            .map(|why| (me.as_str(), why))
-            .or(self.find_host_obstacle(node).map(|why| (node, why)))?;
-        Some(format!("node {node} {why}"))
+        let why = own_capabilities(self.context).forwarding_obstacle(Family::of(self.address))?;
+        Some(format!("node {} {why}", self.context.cluster.me))
     }
 
     /// Returns what another node has published that keeps it from taking this address's packets.
@@ -237,24 +281,18 @@ impl Planner<'_> {
     }
 
     /// Returns the setting that leaves all connections to the service proxy, if there is one.
-    fn unsupported_setting(&self) -> Option<String> {
+    fn unsupported_setting(&self) -> Option<&'static str> {
         let Service { spec, .. } = self.service;
         let settings = [
-            (self.forwarding == Forwarding::Proxy, "configured"),
+            (self.forwarding == Forwarding::Proxy, PROXY_IS_CONFIGURED),
             (self.context.config.direct_routing, "DIRECT_ROUTING"),
             // IPVS has its own connection table.
             (ipvs_addresses(self.context).next().is_some(), "IPVS"),
             (self.service.has_other_proxy(), "service-proxy-name"),
-            (spec.session_affinity == "ClientIP", "session affinity"),
-            (spec.ports.iter().any(|it| it.protocol() == "SCTP"), "SCTP"),
             (spec.ports.len() > MAX_PORTS, "too many ports"),
             (spec.load_balancer_source_ranges.len() > MAX_SOURCE_RANGES, "too many source ranges"),
         ];
-        let obstacle = own_capabilities(self.context).forwarding_obstacle(Family::of(self.address));
-        let setting =
-            settings.into_iter().find_map(|(applies, name)| applies.then(|| name.to_owned()));
-        let obstacle = obstacle.filter(|_| !self.needs_client_ip());
-        setting.or(obstacle.map(|why| format!("node {} {why}", self.context.cluster.me)))
+        settings.into_iter().find_map(|(applies, name)| applies.then_some(name))
     }
 
     fn is_on_this_node(&self, endpoint: &Endpoint) -> bool {
@@ -270,18 +308,29 @@ impl Planner<'_> {
     }
 
     /// Returns why only the service proxy can forward connections to an endpoint.
-    fn find_obstacle(&self, endpoint: &Endpoint) -> Option<String> {
-        let (node, pod_cidrs) = (&*endpoint.node, &self.context.cluster.pod_cidrs);
-        if node.is_empty() {
-            return Some("an endpoint is outside the cluster".to_owned());
+    fn find_obstacle(
+        &self,
+        endpoint: &Endpoint,
+        own_obstacle: Option<&str>,
+    ) -> Option<(Reach, String)> {
+        // The proxy would use only this node's endpoints, so it reaches no further ones.
+        if self.service.has_local_policy() {
+            return None;
         }
-        // Its node's firewall would take the client's packets from the tunnel for those of a pod.
+        let (node, pod_cidrs) = (&*endpoint.node, &self.context.cluster.pod_cidrs);
         let is_on_host =
             !pod_cidrs.is_empty() && !pod_cidrs.iter().any(|cidr| cidr.contains(&endpoint.ip));
-        if is_on_host && self.is_symmetric() {
-            return Some("an endpoint uses the host network".to_owned());
-        }
-        self.check_node(node).err().map(|why| format!("node {node} {why}"))
+        let why = if node.is_empty() {
+            "an endpoint is outside the cluster".to_owned()
+        } else if is_on_host && self.is_symmetric() {
+            // Its node's firewall would take the client's packets from the tunnel for those of a pod.
+            "an endpoint uses the host network".to_owned()
+        } else if let Some(why) = own_obstacle.filter(|_| !self.is_on_this_node(endpoint)) {
+            why.to_owned()
+        } else {
+            format!("node {node} {}", self.check_node(node).err()?)
+        };
+        Some((if is_on_host { Reach::HostBehindProxy } else { Reach::PodBehindProxy }, why))
     }
 
     fn can_reply(&self, node: &str) -> bool {
@@ -318,36 +367,46 @@ impl Planner<'_> {
 
     /// Returns true if the node is down. An agent that is down proves that only if no endpoint serves.
     fn has_failed(&self, node: &str, is_serving: bool) -> bool {
-        let member = self.context.cluster.members.get(node);
-        let is_agent_down = member.is_some_and(|member| member.agent == AgentState::Down);
-        self.context.has_node_failed(node) || is_agent_down && !is_serving
+        let Context { cluster, lan, .. } = self.context;
+        let is_agent_down =
+            cluster.members.get(node).is_some_and(|it| it.agent == AgentState::Down);
+        let has_failed_on_lan = lan.report.failed.get(&NodeKey::of(node)).is_some_and(|names| {
+            lan.interface(self.address, self.pool).is_some_and(|it| names.contains(&it.name))
+        });
+        has_failed_on_lan || cluster.failed.contains(node) || is_agent_down && !is_serving
     }
 
-    /// Ignores topology hints, because all nodes must choose the same node for a connection.
-    fn backends(&self, endpoints: &Candidates<'_>, protocol: u8) -> Backends {
-        let source_ranges = self.service.source_ranges(Family::of(self.address), &mut Vec::new());
-        let mut backends =
-            Backends { source_ranges, is_symmetric: self.is_symmetric(), ..Backends::default() };
-        let endpoints = endpoints.filter(|endpoint| protocol != IPPROTO_UDP || endpoint.is_serving);
-        if protocol == IPPROTO_UDP {
-            backends.serving.extend(endpoints.addresses());
-        }
+    /// Returns the endpoints on working nodes, or if there are none, those on failed nodes.
+    fn select_working<'a>(&self, endpoints: &Candidates<'a>) -> Candidates<'a> {
         let reachable = endpoints.filter(|endpoint| self.can_reply(&endpoint.node));
         let working =
             reachable.filter(|endpoint| !self.has_failed(&endpoint.node, endpoint.is_serving));
-        let in_ring = if working.is_empty() { reachable } else { working };
+        if working.is_empty() { reachable } else { working }
+    }
+
+    /// Ignores topology hints, because all nodes must choose the same node for a connection.
+    fn backends(
+        &self,
+        all: &Candidates<'_>,
+        forwardable: &Candidates<'_>,
+        protocol: u8,
+    ) -> Backends {
+        let mut backends = Backends {
+            source_ranges: self.service.source_ranges(Family::of(self.address), &mut Vec::new()),
+            is_symmetric: self.is_symmetric(),
+            has_affinity: self.has_affinity(),
+            ..Backends::default()
+        };
+        let may_have_flows = |endpoint: &Endpoint| protocol != IPPROTO_UDP || endpoint.is_serving;
+        let all = all.filter(may_have_flows);
+        let in_ring = self.select_working(&all);
         backends.ring.extend(in_ring.iter().map(|(_, endpoint)| NodeKey::of(&endpoint.node)));
-        if protocol != IPPROTO_UDP {
-            // A pod that has left the Service may keep running, and keeps its connections.
-            let nodes = self.context.history.endpoint_nodes(self.key);
-            let draining = nodes.filter(|node| {
-                self.can_reply(node)
-                    && self.find_exclusion(node).is_none()
-                    && !self.has_failed(node, false)
-            });
-            backends.ring.extend(draining.map(NodeKey::of));
+        if protocol == IPPROTO_UDP {
+            backends.serving.extend(all.addresses());
+        } else {
+            self.add_draining_nodes(&mut backends);
         }
-        let usable = in_ring.usable();
+        let usable = self.select_working(&forwardable.filter(may_have_flows)).usable();
         // Without a usable endpoint, the buckets only start the search for an open connection.
         let weighted = if usable.is_empty() { &in_ring } else { &usable };
         for (_, endpoint) in weighted.iter() {
@@ -357,9 +416,23 @@ impl Planner<'_> {
             backends.weights.extend(backends.ring.first().map(|node| (*node, 1)));
         }
         backends.lacks_endpoints = usable.is_empty();
-        backends.local = usable.filter(|endpoint| self.is_on_this_node(endpoint)).addresses();
-        backends.stays_local =
-            usable.is_empty() || self.service.has_local_policy() && !backends.local.is_empty();
+        // A terminating pod serves the nodes that still take it for ready.
+        let is_here = |endpoint: &Endpoint| self.is_on_this_node(endpoint);
+        backends.local = forwardable.filter(is_here).usable().addresses();
+        backends.stays_local = usable.is_empty()
+            || self.service.has_local_policy() && !usable.filter(is_here).is_empty();
         backends
+    }
+
+    /// A pod that has left the Service may keep running, and keeps its connections.
+    fn add_draining_nodes(&self, backends: &mut Backends) {
+        let Context { history, cluster, .. } = self.context;
+        for node in history.endpoint_nodes(self.key) {
+            if self.can_reply(node) && !self.has_failed(node, false) {
+                backends.ring.insert(NodeKey::of(node));
+            } else if cluster.members.contains_key(node) {
+                backends.is_ring_partial |= !backends.ring.contains(&NodeKey::of(node));
+            }
+        }
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod addresses;
 pub(crate) mod buckets;
 pub(crate) mod drain;
 pub(crate) mod egress;
+mod fallback;
 pub(crate) mod frontends;
 pub(crate) mod guard;
 pub(crate) mod history;
@@ -39,9 +40,10 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Returns true if a node's kernel has stopped responding, on the LAN or through the overlay.
+    /// Returns true if a node's kernel has stopped responding, on any LAN or through the overlay.
     pub(crate) fn has_node_failed(&self, node: &str) -> bool {
-        self.lan.report.failed.contains(&NodeKey::of(node)) || self.cluster.failed.contains(node)
+        self.lan.report.failed.contains_key(&NodeKey::of(node))
+            || self.cluster.failed.contains(node)
     }
 
     /// Returns the owner of an address that weft must neither assign nor announce.

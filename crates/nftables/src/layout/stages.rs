@@ -81,6 +81,9 @@ stages! {
     LoopbackGuard: SERVICES, "loopback-guard", Filter, PRE_ROUTING, RAW;
     /// Runs directly after conntrack.
     TakeoverPrerouting: TAKEOVER, "prerouting", Filter, PRE_ROUTING, CONNTRACK + 1;
+    /// Runs before a host's `ct state invalid drop`. A node that only forwards a connection has no conntrack
+    /// entry for it, so its SYN-ACK, FIN and RST count as invalid there.
+    BalancerInvalid: BALANCER, "invalid-state", Filter, PRE_ROUTING, CONNTRACK + 2;
     /// Runs after conntrack and before DNAT.
     BalancerInbound: BALANCER, "prerouting", Filter, PRE_ROUTING, MANGLE;
     /// Runs after conntrack and before DNAT, where a packet has the addresses that the pod wrote.

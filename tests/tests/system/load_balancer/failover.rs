@@ -39,15 +39,15 @@ fn connections_survive_a_power_cut_of_the_owner_and_its_return_without_the_api_s
         );
         Ok(())
     })?;
-    // No node has this connection any more, so the client must not be left waiting.
-    let orphan = lost.first_mut().context("no connection reached n1")?;
-    wait_until("a reset", 3 * WAIT_TIMEOUT, || {
-        Ok(orphan.connection.request().is_err_and(|it| it.kind() == ErrorKind::ConnectionReset))
-    })?;
     held.survive(|| {
         lab.power_on(1)?;
         // The other nodes are cordoned, so the addresses return.
         both_families(VIP)?.iter().try_for_each(|to| lab.wait_owner(&[1], to.ip()).map(drop))
+    })?;
+    // All nodes are up, and none has this connection, so the client must not be left waiting.
+    let orphan = lost.first_mut().context("no connection reached n1")?;
+    wait_until("a reset", 3 * WAIT_TIMEOUT, || {
+        Ok(orphan.connection.request().is_err_and(|it| it.kind() == ErrorKind::ConnectionReset))
     })?;
     lab.wait_responders(VIP, |nodes| nodes == [1])
 }

@@ -114,7 +114,12 @@ impl Lab {
     }
 
     pub(crate) fn create_service(&self) -> Result {
-        self.put_endpoints("abc")?;
+        self.create_service_for("abc")
+    }
+
+    /// Creates `web` with these [endpoints](Self::put_endpoints).
+    pub(crate) fn create_service_for(&self, names: &str) -> Result {
+        self.put_endpoints(names)?;
         let spec = json!({"type": "LoadBalancer", "clusterIP": CLUSTER_IP.0[0], "clusterIPs": CLUSTER_IP.0, "ports": ports(80)});
         self.api()?.put(&service("web", &spec)).map(drop)
     }

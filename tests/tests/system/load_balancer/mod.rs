@@ -3,6 +3,7 @@
 
 mod api_vip;
 mod bgp;
+mod disagreement;
 mod drain;
 pub(crate) mod egress;
 mod egress_guard;

@@ -336,17 +336,25 @@ fn a_pod_with_its_default_route_in_a_vpn_serves_only_the_clients_that_policy_all
 }
 
 #[test]
-fn a_reverse_path_check_that_ignores_marks_causes_a_fallback_while_it_exists() -> Result {
+fn a_reverse_path_check_that_ignores_marks_excludes_one_node_and_on_most_causes_a_fallback()
+-> Result {
     let lab = Lab::with_service()?;
     lab.move_to(VIP, 1)?;
     let rule = "meta nfproto ipv4 fib saddr . iif oif missing drop";
     add_rule(&lab.node(3).netns(), "prerouting priority 10", rule)?;
+    let note = wait_condition(lab.node(1), &Reason::EndpointsExcluded)?.message;
+    ensure!(note.contains("node n3 has a reverse path check"), "{note}");
+    wait_servers(&lab.outside(), VIP.at(Family::V4)?, "ab")?;
+    ensure!(request(&lab.outside(), VIP.at(Family::V4)?)?.client == OUTSIDE_IP.ip(Family::V4)?);
+    add_rule(&lab.node(2).netns(), "prerouting priority 10", rule)?;
     lab.wait_address(&ALL_NODES, VIP.ip(Family::V4)?, |status| {
-        status.describe_forwarding().contains("node n3 has a reverse path check")
+        status.describe_forwarding().contains("has a reverse path check")
     })?;
     lab.wait_servers(VIP, &ALL_NODES)?;
     ensure!(request(&lab.outside(), VIP.at(Family::V6)?)?.client == OUTSIDE_IP.ip(Family::V6)?);
-    lab.node(3).exec(&["nft", "delete table inet environment"])?;
+    for number in [2, 3] {
+        lab.node(number).exec(&["nft", "delete table inet environment"])?;
+    }
     lab.wait_direct(VIP)?;
     wait_served(&lab.outside(), "abc", OUTSIDE_IP)
 }
@@ -422,4 +430,20 @@ fn without_dup_the_service_proxy_forwards_and_an_egress_ip_works_only_on_its_own
     wait_error(&lab.pods[1].netns(), egress::outside_servers()?[0], ErrorKind::TimedOut)?;
     ensure!(!lab.node(1).exec(&["nft", "list ruleset"])?.contains("dup to"));
     Ok(())
+}
+
+#[test]
+fn an_early_drop_of_invalid_packets_and_a_small_mtu_at_the_owner_do_no_harm() -> Result {
+    let lab = Lab::with_service()?;
+    lab.move_to(VIP, 1)?;
+    let owner = lab.node(1).netns();
+    add_rule(&owner, "prerouting priority -160", "ct state invalid meta l4proto tcp drop")?;
+    wait_served(&lab.outside(), "abc", OUTSIDE_IP)?;
+
+    let large_mss = "tcp flags syn tcp option maxseg size > 1240 drop";
+    add_rule(&lab.pods[1].netns(), "input priority 0", large_mss)?;
+    for client in OUTSIDE_IP.0 {
+        owner.ip(&format!("route add {client} dev eth0 mtu 1280\n"))?;
+    }
+    lab.wait_servers(VIP, &ALL_NODES)
 }
