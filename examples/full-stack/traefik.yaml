@@ -1,0 +1,22 @@
+# Values for Traefik's Helm chart. See docs/full-stack.md.
+deployment:
+  replicas: 2
+topologySpreadConstraints:
+  - topologyKey: kubernetes.io/hostname
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels:
+        app.kubernetes.io/name: traefik
+# Connect to ClusterIPs, where weft skips the pods of a dead node. Traefik's own load balancing
+# would use those pods until Kubernetes removes them. This rules out Traefik's sticky sessions and
+# headless Services.
+providers:
+  kubernetesIngress:
+    nativeLBByDefault: true
+  kubernetesCRD:
+    nativeLBByDefault: true
+service:
+  annotations:
+    # Forward as MetalLB does. `Symmetric` keeps the clients' addresses, but is experimental.
+    weft.io/forwarding: Proxy
