@@ -55,7 +55,7 @@ pub(crate) async fn complete_config(
             let peers = if is_new {
                 external_host::wait_for_cluster(config, kube, &waits).await
             } else {
-                config.peers.clone()
+                external_host::cached_contacts(config)
             };
             select_uplink(config, &peers).await?;
         }

@@ -36,14 +36,20 @@ fn connect_in(
     let address = via.unwrap_or(listener.local_addr()?);
     let client = from.run(|| TcpStream::connect_timeout(&address, IO_TIMEOUT))?;
     let client = client.with_context(|| format!("{} cannot connect to {address}", from.name()))?;
-    let (server, _) = listener.accept()?;
-    // Closing does not free the port while another test's child process still has a copy of the descriptor.
-    shutdown(listener.as_raw_fd(), Shutdown::Both)?;
+    let server = accept_once(&listener)?;
     for stream in [&client, &server] {
         stream.set_read_timeout(Some(IO_TIMEOUT))?;
         stream.set_write_timeout(Some(IO_TIMEOUT))?;
     }
     Ok((client, server))
+}
+
+/// Accepts one connection, and frees the port. Closing the listener would not do that while another test's
+/// child process still has a copy of its descriptor.
+pub fn accept_once(listener: &TcpListener) -> Result<TcpStream> {
+    let (stream, _) = listener.accept()?;
+    shutdown(listener.as_raw_fd(), Shutdown::Both)?;
+    Ok(stream)
 }
 
 /// Connects to an unused address and verifies that the client gets an ICMP unreachable error rather

@@ -8,6 +8,7 @@ use weft_proto::wire::v1::NodeRecord;
 pub(crate) const STARTING: &str = "starting";
 const RETURNS_REPLIES: &str = "return";
 const LACKS_DUP: &str = "nodup";
+const SUPPORTS_AFFINITY: &str = "sticky";
 /// This array and the next have one name per IP family, in the order of [`Family::ALL`].
 const LACKS_DEFAULT_ROUTE: [&str; 2] = ["noroute4", "noroute6"];
 const CHECKS_REVERSE_PATH: [&str; 2] = ["rpf4", "rpf6"];
@@ -23,6 +24,8 @@ pub(crate) struct Capabilities {
     pub returns_replies: bool,
     /// Whether the kernel lacks the nftables `dup` expression.
     pub lacks_dup: bool,
+    /// Whether the node takes forwarded connections of a Service with session affinity.
+    pub supports_affinity: bool,
     /// Whether the main routing table has no default route, in the order of [`Family::ALL`].
     pub lacks_default_route: [bool; 2],
     /// Whether the host's firewall has a strict reverse path filter that ignores packet marks, for
@@ -38,6 +41,7 @@ impl Capabilities {
         (!record.overlay.is_empty() && !has(STARTING)).then(|| Self {
             returns_replies: has(RETURNS_REPLIES),
             lacks_dup: has(LACKS_DUP),
+            supports_affinity: has(SUPPORTS_AFFINITY),
             lacks_default_route: LACKS_DEFAULT_ROUTE.map(has),
             checks_reverse_path: CHECKS_REVERSE_PATH.map(has),
         })
@@ -45,7 +49,11 @@ impl Capabilities {
 
     /// Returns the names for [`NodeRecord::set_capabilities`].
     pub(crate) fn names(self) -> Vec<&'static str> {
-        let flags = [(RETURNS_REPLIES, self.returns_replies), (LACKS_DUP, self.lacks_dup)];
+        let flags = [
+            (RETURNS_REPLIES, self.returns_replies),
+            (LACKS_DUP, self.lacks_dup),
+            (SUPPORTS_AFFINITY, self.supports_affinity),
+        ];
         let routes = LACKS_DEFAULT_ROUTE.into_iter().zip(self.lacks_default_route);
         flags
             .into_iter()
@@ -84,7 +92,9 @@ mod tests {
         let (lacks_default_route, checks_reverse_path) = ([true; 2], [true; 2]);
         let all = Capabilities {
             returns_replies: true,
-            lacks_dup: true,
+            // A node without `dup` has neither of the other two flags, whose names are longer.
+            lacks_dup: false,
+            supports_affinity: true,
             lacks_default_route,
             checks_reverse_path,
         };
@@ -106,6 +116,7 @@ mod tests {
         let own = Capabilities {
             returns_replies: true,
             lacks_dup: false,
+            supports_affinity: false,
             lacks_default_route: [false, true],
             checks_reverse_path: [true, false],
         };

@@ -3,6 +3,7 @@
 use weft_config::Config;
 use weft_health::startup::StartupConditions;
 use weft_kube::Kube;
+use weft_kube::cache::Store;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::blocker::{Blocker, Retries};
@@ -20,6 +21,11 @@ pub async fn wait_for_cluster(
             Err(blocker) => retries.report_and_wait(blocker, waits).await,
         }
     }
+}
+
+/// Returns the addresses of some nodes, as the agent's previous run knew them.
+pub fn cached_contacts(config: &Config) -> Vec<String> {
+    [&config.peers[..], &Store::open(&config.state_dir).get().contacts].concat()
 }
 
 pub(crate) async fn find_contacts(config: &Config, kube: &Kube) -> Result<Vec<String>, Blocker> {

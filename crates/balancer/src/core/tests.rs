@@ -413,7 +413,9 @@ fn no_change_of_endpoints_nodes_or_settings_hands_a_filtered_service_to_the_prox
         world.cluster.members.clone_from(&members);
         world.cluster.members.retain(|name, _| name == "n1" || rng.random_ratio(2, 3));
         for member in world.cluster.members.values_mut() {
-            member.capabilities.get_or_insert_default().lacks_dup = rng.random_ratio(1, 4);
+            let capabilities = member.capabilities.get_or_insert_default();
+            capabilities.lacks_dup = rng.random_ratio(1, 4);
+            capabilities.supports_affinity = rng.random();
         }
         world.set_failed(&NODES[rng.random_range(1..4)..][..rng.random_range(0..2)]);
         let affinity = if rng.random() { "ClientIP" } else { "None" };

@@ -151,6 +151,14 @@ impl RuleBuilder<'_> {
     fn new_connection_chains(&self) -> [ChainSpec; 5] {
         let frontend_in = |set| self.is_frontend_in(rule(), set);
         let node = self.register_after_flow();
+        // An update of an element would keep its old value.
+        let forget_node = |map| {
+            self.load_flow(rule(), Headers::Outer).load_priority(node).delete_from_set(
+                map,
+                REG,
+                Some(node),
+            )
+        };
         let balance = [
             rule().tcp_not_syn().goto("resume"),
             frontend_in(RESTRICTED).jump("source-ranges"),
@@ -162,11 +170,7 @@ impl RuleBuilder<'_> {
                 RING,
             )
             .goto("deliver"),
-            self.load_flow(rule(), Headers::Outer).load_priority(node).delete_from_set(
-                FLOWS,
-                REG,
-                Some(node),
-            ),
+            forget_node(FLOWS),
             accept(frontend_in(STAYS_LOCAL).set_priority(0)),
             rule().jump("choose"),
             rule().goto("deliver"),
@@ -180,6 +184,7 @@ impl RuleBuilder<'_> {
         let redirect = [
             // This node has already sent the packet once, so the nodes would pass it back and forth.
             discard(self.is_in(self.load_flow(rule(), Headers::Outer), SEARCH_STARTS)),
+            forget_node(REDIRECTED),
             rule().jump("choose"),
             self.remember_node(rule(), REDIRECTED),
             rule().goto("send"),
@@ -216,8 +221,12 @@ impl RuleBuilder<'_> {
             if is_request { self.remember_node(recalled, map) } else { recalled }.goto("send")
         };
         let lacks_entry = rule().not_iif_prefix(VXLAN).first_request();
+        let redirected = self.recall_node(from_other_node(), headers, REDIRECTED);
+        let sender_and_target = redirected.load_source_mac(REG).load_priority(REG + 2);
         let resume_rules = [
             is_request.then(|| self.record_start()),
+            // The node that got the redirected connection no longer has it.
+            Some(self.is_in(sender_and_target, SENDER_PAIRS).goto(&search)),
             Some(send_to_recalled(from_other_node(), REDIRECTED)),
             Some(from_other_node().goto(&search)),
             Some(send_to_recalled(rule(), FLOWS)),

@@ -210,8 +210,10 @@ impl Planner<'_> {
         let own_obstacle = self.find_own_obstacle();
         let find_obstacle =
             |endpoint: &Endpoint| self.find_obstacle(endpoint, own_obstacle.as_deref());
-        let obstacles =
-            Vec::from_iter(all.usable().iter().map(|(_, endpoint)| find_obstacle(endpoint)));
+        // Endpoints on failed nodes must not keep the others from the proxy, but a policy protects them too.
+        let counted =
+            all.usable().filter(|it| self.needs_client_ip() || !self.has_failed(&it.node, true));
+        let obstacles = Vec::from_iter(counted.iter().map(|(_, endpoint)| find_obstacle(endpoint)));
         let affinity = self.has_affinity().then(|| "session affinity".to_owned());
         let preference = affinity.or(own_obstacle.clone());
         let reach = |obstacle: &Option<_>| {
@@ -238,6 +240,8 @@ impl Planner<'_> {
             // The frontend stays, for the connections that were opened before the fallback.
             (backends.uses_proxy, backends.stays_local) = (true, true);
             backends.lacks_endpoints = all.usable().is_empty();
+            // The proxy's connections end with their owner, and their clients need a reset.
+            backends.is_ring_partial = false;
             plan.proxy_reason = plan.proxy_reason.take().or(preference).or(obstacle);
         } else {
             plan.exclusion_reason = plan.exclusion_reason.take().or(obstacle);
@@ -327,8 +331,15 @@ impl Planner<'_> {
             "an endpoint uses the host network".to_owned()
         } else if let Some(why) = own_obstacle.filter(|_| !self.is_on_this_node(endpoint)) {
             why.to_owned()
+        } else if let Err(why) = self.check_node(node) {
+            format!("node {node} {why}")
+        } else if self.has_affinity()
+            && !self.is_on_this_node(endpoint)
+            && !self.context.history.capabilities(node).supports_affinity
+        {
+            format!("node {node} has a version without session affinity")
         } else {
-            format!("node {node} {}", self.check_node(node).err()?)
+            return None;
         };
         Some((if is_on_host { Reach::HostBehindProxy } else { Reach::PodBehindProxy }, why))
     }
@@ -406,6 +417,9 @@ impl Planner<'_> {
         } else {
             self.add_draining_nodes(&mut backends);
         }
+        if self.context.host.lacks_dup {
+            backends.ring.retain(|node| *node == NodeKey::of(&self.context.cluster.me));
+        }
         let usable = self.select_working(&forwardable.filter(may_have_flows)).usable();
         // Without a usable endpoint, the buckets only start the search for an open connection.
         let weighted = if usable.is_empty() { &in_ring } else { &usable };
@@ -426,12 +440,13 @@ impl Planner<'_> {
 
     /// A pod that has left the Service may keep running, and keeps its connections.
     fn add_draining_nodes(&self, backends: &mut Backends) {
-        let Context { history, cluster, .. } = self.context;
-        for node in history.endpoint_nodes(self.key) {
-            if self.can_reply(node) && !self.has_failed(node, false) {
-                backends.ring.insert(NodeKey::of(node));
-            } else if cluster.members.contains_key(node) {
+        for node in
+            self.context.history.endpoint_nodes(self.key).filter(|node| self.can_reply(node))
+        {
+            if self.has_failed(node, false) {
                 backends.is_ring_partial |= !backends.ring.contains(&NodeKey::of(node));
+            } else {
+                backends.ring.insert(NodeKey::of(node));
             }
         }
     }

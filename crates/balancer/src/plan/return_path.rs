@@ -54,6 +54,7 @@ pub(crate) fn own_capabilities(context: Context<'_>) -> Capabilities {
     Capabilities {
         returns_replies: !host.lacks_dup && !config.direct_routing,
         lacks_dup: host.lacks_dup,
+        supports_affinity: !host.lacks_dup,
         lacks_default_route: Family::ALL.map(lacks_route),
         checks_reverse_path: Family::ALL.map(|family| host.strict_families.contains(&family)),
     }

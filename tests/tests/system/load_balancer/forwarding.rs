@@ -12,6 +12,7 @@ use weft_tests::conditions::wait_healthy;
 use weft_tests::services::echo::{ECHO_PORT, Transport};
 use weft_tests::services::held::HeldConnections;
 use weft_tests::source_ports::bind_udp;
+use weft_tests::stream::accept_once;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
 use super::environment::{DISTANT_IP, add_host};
@@ -128,7 +129,7 @@ pub(super) fn transfer(client: &Netns, server: &Netns, to: (IpAddr, u16)) -> Res
     let listener = server.run(|| TcpListener::bind(("::", ECHO_PORT + 1)))??;
     let ends = [
         client.run(|| TcpStream::connect_timeout(&to.into(), WAIT_TIMEOUT))??,
-        listener.accept()?.0,
+        accept_once(&listener)?,
     ];
     for (mut sender, mut receiver) in [(&ends[0], &ends[1]), (&ends[1], &ends[0])] {
         sender.set_write_timeout(Some(WAIT_TIMEOUT))?;
