@@ -119,9 +119,13 @@ impl Ledger {
     }
 
     /// Returns the last subnet of this size that a new network could use. Nodes acquire blocks from
-    /// the start of a free prefix, so its end is the least likely to be taken soon.
+    /// the start of a free prefix, so its end is the least likely to be taken soon. The largest range comes
+    /// first, because a small one may have been added for a particular network.
     pub fn free_subnet(&self, family: Family, host_bits: u8) -> Option<IpNet> {
-        self.space.last_free(&self.ranges, family, host_bits).map(Span::net)
+        let mut ranges = Vec::from_iter(self.ranges.iter().rev().copied());
+        ranges.sort_by_key(IpNet::prefix_len);
+        let last_free = |range| self.space.last_free(&[range], family, host_bits);
+        ranges.into_iter().find_map(last_free).map(Span::net)
     }
 
     pub(super) fn join_network(

@@ -21,6 +21,7 @@ use weft_proto::api::{JoinNetwork, NetworkInfo, NetworkUser};
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome, Rejection};
 use weft_proto::names::ADD_TIMEOUT;
+use weft_proto::names::DEFAULT_RANGE;
 
 use crate::claims::AddressClaims;
 use crate::publisher::IntentPublisher;
@@ -76,11 +77,12 @@ impl Networks {
         };
         let is_chosen = request.choose_subnet && existing.is_none();
         let families: Vec<Family> = subnets.iter().map(Family::of_net).collect();
+        let growth = suggest_growth(ledger.ranges(), &subnets).filter(|_| existing.is_none());
         let check = |outcome: Outcome| match outcome {
             Outcome::Rejected(Rejection::Bad(why)) => Err(BackendError::BadRequest(why)),
             Outcome::Rejected(rejection) => {
                 let families = if existing.is_none() { &families[..] } else { &[] };
-                let hint = suggest_subnets(&ledger, families);
+                let hint = suggest_subnets(&ledger, families) + growth.as_deref().unwrap_or("");
                 Err(BackendError::Conflict(format!("{rejection}{hint}")))
             }
             _ => Ok(()),
@@ -252,6 +254,26 @@ fn suggest_subnets(ledger: &Ledger, families: &[Family]) -> String {
         1 => format!("; {} is free", free[0]),
         _ => format!("; {} are free", free.join(" and ")),
     }
+}
+
+/// Returns the end of an error message that says how to add the subnets that are outside all `ranges`.
+fn suggest_growth(ranges: &[IpNet], subnets: &[IpNet]) -> Option<String> {
+    let mut added = Vec::new();
+    for subnet in subnets {
+        if ranges.iter().any(|range| range.contains(subnet) || subnet.contains(range)) {
+            continue;
+        }
+        // The nodes take their own addresses from the first range of a family.
+        let family = Family::of_net(subnet);
+        if ranges.iter().all(|range| Family::of_net(range) != family) {
+            added.push(if family.is_ipv6() { "fd00:10::/48" } else { DEFAULT_RANGE }.to_owned());
+        }
+        added.push(subnet.to_string());
+    }
+    let commands = added.join(" && agent grow ");
+    (!added.is_empty()).then(|| {
+        format!(". To keep static addresses instead, run `agent grow {commands}`, which cannot be undone")
+    })
 }
 
 /// Fails if the cluster has no network yet and a member might not understand the command that

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use weft_tests::engines::{DRIVER, ENGINE_TIMEOUT, Host, IMAGE};
 use weft_tests::services::echo::{ECHO_PORT, EchoServer};
 use weft_tests::{Cluster, Result, wait_until};
@@ -125,4 +125,23 @@ fn the_survivor_of_two_hosts_recreates_its_network_and_repeats_no_manual_start()
     host.wait_answer("web", "web", 80, "web")?;
     ensure!(host.inspect("db", "{{.State.Running}}")? == "false");
     Ok(())
+}
+
+#[test]
+fn the_error_for_a_foreign_subnet_says_how_to_keep_static_addresses() -> Result {
+    let cluster = Cluster::builder().nodes(2).start()?;
+    let [host] = Host::start_all(&cluster)?;
+    let create =
+        || host.create_network("mail", "192.168.203.0/24", &["--ipv6", "--subnet", "fd4d::/64"]);
+    let error = create().err().context("the subnet was accepted")?.to_string();
+    let fix =
+        error.split('`').find(|part| part.starts_with("agent grow")).context(error.clone())?;
+    host.sh(&format!("PATH=$PATH:/usr/lib/weft; {fix}"))?;
+    // Neither a subnet that weft chooses nor the nodes' blocks take the added ranges.
+    host.sh(&format!("docker network create {BOTH_DRIVERS} -o name=chosen chosen"))?;
+    cluster.add_pods(1)?;
+    create()?;
+    host.run("dns", &["--network", "mail", "--ip", "192.168.203.254"])?;
+    host.run("smtp", &["--network", "mail"])?;
+    host.wait_answer("smtp", "192.168.203.254", 80, "dns")
 }
