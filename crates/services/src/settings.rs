@@ -36,7 +36,9 @@ pub(crate) fn node_settings(
     };
     NodeSettings {
         localhost_node_ports: node_ports.localhost && covers_localhost,
-        node_port_cidrs: if node_ports.cidrs.is_empty() {
+        node_port_cidrs: if store.node.is_external {
+            Vec::new()
+        } else if node_ports.cidrs.is_empty() {
             primary().collect()
         } else {
             node_ports.cidrs

@@ -10,7 +10,7 @@ use weft_proto::api::Reason;
 use weft_tests::apiserver::Verb;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
-use weft_tests::services::{endpoint, service, slice};
+use weft_tests::services::{endpoint, proxy_status, service, slice};
 use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
 use crate::diagnose::wait_for_output;
@@ -65,6 +65,7 @@ fn it_reaches_pods_and_services_but_neither_votes_nor_serves_other_clients() -> 
     }
     ensure!(ask(&cluster.underlay(), (host.plan.address, ECHO_PORT))? == "db");
     ensure!(ask(&cluster.underlay(), (host.plan.address, NODE_PORT)).is_err());
+    ensure!(proxy_status(cluster.node(HOST))?.node_port_addresses.is_empty());
     wait_healthy(cluster.nodes())?;
     wait_for_output(cluster.node(1), "status --all", 0, &["3 nodes"])?;
 
