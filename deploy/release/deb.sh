@@ -19,16 +19,15 @@ install -D -t "$root/usr/lib/weft" "$bin_dir"/{agent,weft,weft-driver}
 mkdir -p "$root/usr/lib/netavark"
 ln -s ../weft/weft "$root/usr/lib/netavark/weft"
 install -D -m 644 -t "$root/usr/lib/systemd/system" deploy/package/{weft.service,weft-driver.service,weft-driver.socket}
-install -D -m 644 deploy/package/weft.default "$root/etc/default/weft"
+install -D -m 644 deploy/package/weft.default "$root/usr/lib/weft/weft.default"
 install -D -m 644 deploy/package/copyright "$root/usr/share/doc/weft/copyright"
 gzip -9n <"$licenses" >"$root/usr/share/doc/weft/licences-of-others.gz"
 gzip -9n <CHANGELOG.md >"$root/usr/share/doc/weft/NEWS.md.gz"
 mkdir -p "$root/usr/bin" "$root/DEBIAN"
 ln -s ../lib/weft/agent "$root/usr/bin/weft-agent"
 install -t "$root/DEBIAN" deploy/package/{postinst,prerm,postrm}
-echo /etc/default/weft >"$root/DEBIAN/conffiles"
 # Count only regular files, because directory sizes differ between file systems.
-size=$(find "$root/usr" "$root/etc" -type f -printf '%s\n' | awk '{ all += $1 } END { print int(all / 1024) + 1 }')
+size=$(find "$root/usr" -type f -printf '%s\n' | awk '{ all += $1 } END { print int(all / 1024) + 1 }')
 cat >"$root/DEBIAN/control" <<END
 Package: weft
 Version: ${version/-/\~}

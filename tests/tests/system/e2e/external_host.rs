@@ -37,7 +37,7 @@ fn plug_in_host(cluster: &KubeCluster) -> Result<(Netns, IpAddr)> {
     Ok((host, address.parse()?))
 }
 
-/// Runs the page's first step, and returns the host's settings as `NAME=VALUE`.
+/// Runs the manual's first step, and returns the host's settings as `NAME=VALUE`.
 fn create_settings(cluster: &KubeCluster, directory: &TempDir) -> Result<Vec<String>> {
     let page = manifest::read("docs/external-hosts.md")?;
     let step = page.split("```").nth(1).and_then(|block| block.strip_prefix("sh"));
