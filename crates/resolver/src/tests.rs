@@ -62,7 +62,7 @@ fn query(name: &str, kind: RecordType) -> Message {
 fn respond(zone: &Zone, query: &[u8], transport: Transport, seed: u64) -> Option<Vec<u8>> {
     let links = [("api", "web"), ("cache", "shop_db_1"), ("hidden", "gone")];
     let links = links.map(|(alias, name)| (alias.into(), name.into())).into();
-    let view = NameView { domain: Some("shop_default".into()), links };
+    let view = NameView { domain: Some("app_default".into()), links };
     let networks = [("App".to_owned(), view), ("back.end".to_owned(), NameView::default())].into();
     answer(zone, &networks, query, transport, &mut StdRng::seed_from_u64(seed))
 }
@@ -93,15 +93,15 @@ fn names_resolve_only_in_the_networks_of_the_client() {
         ("db.weft.internal", A, "NoError 10.40.0.2"),
         ("db.back.end.weft.internal", A, "NoError 10.41.0.2"),
         ("secret.weft.internal", A, "NXDomain"),
-        ("2.0.40.10.in-addr.arpa", PTR, "NoError shop_db_1.shop_default."),
+        ("2.0.40.10.in-addr.arpa", PTR, "NoError shop_db_1.app_default."),
         ("2.0.41.10.in-addr.arpa", PTR, "NoError db.back.end."),
-        ("db.shop_default", A, "NoError 10.40.0.2"),
+        ("db.app_default", A, "NoError 10.40.0.2"),
         ("db.weave.local", A, "NoError 10.40.0.2"),
         ("db.dns.podman", A, "NoError 10.40.0.2"),
         ("secret.weave.local", A, "forwarded"),
         ("api", AAAA, "NoError fd00::3"),
         ("cache", A, "NoError 10.40.0.2"),
-        ("cache.shop_default", A, "NoError 10.40.0.2"),
+        ("cache.app_default", A, "NoError 10.40.0.2"),
         ("hidden", A, "forwarded"),
         ("db.example.com", TXT, "forwarded"),
         ("db.example.com", SOA, "forwarded"),
@@ -160,6 +160,14 @@ fn an_unknown_edns_version_is_rejected() {
     message.edns.insert(Edns::new()).set_version(1);
     let code = ask(&sample_zone(), &message).unwrap().metadata.response_code;
     assert_eq!(u16::from(code), u16::from(ResponseCode::BADVERS));
+}
+
+#[test]
+fn networks_are_tried_in_the_order_of_the_engines_names() {
+    let view = NameView { domain: Some("front".into()), ..NameView::default() };
+    let networks = [("App".to_owned(), view), ("back.end".to_owned(), NameView::default())].into();
+    let found = format!("{:?}", Vec::from_iter(sample_zone().find("db", &networks)));
+    assert_eq!(found, "[[10.41.0.2], [10.40.0.2]]");
 }
 
 #[test]

@@ -248,7 +248,7 @@ fn ranges_and_the_api_server_are_checked_as_by_the_agent() -> Result {
 
     node.request("POST", "/v1/ranges", br#"{"range": "10.47.0.0/16"}"#)?;
     wait_until("the new pod CIDR", WAIT_TIMEOUT, || Ok(node.status()?.ipam.ranges.len() == 2))?;
-    with(fixed)?.expect("ranges", "ok", &["10.47.0.0/16"])
+    with(fixed)?.expect("ranges", "warning", &["cannot be rolled back"])
 }
 
 #[test]

@@ -251,7 +251,7 @@ fn new_nodes_use_the_network_of_their_peers_and_never_fall_back() -> Result {
     node.netns().ip("addr flush dev priv1\n")?;
     node.start()?;
     assert_eq!(node.wait_exit(WAIT_TIMEOUT)?, Some(1));
-    node.wait_log(&["reaches KUBE_PEERS from 192.168.77.1/24"], WAIT_TIMEOUT)?;
+    node.wait_log(&["reaches its peers from 192.168.77.1/24"], WAIT_TIMEOUT)?;
     node.netns().ip("addr add 192.168.77.9/24 dev priv1\n")?;
     node.start()?;
     wait_underlay(node, "192.168.77.9")?;

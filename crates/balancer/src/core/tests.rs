@@ -305,7 +305,7 @@ fn an_invalid_source_range_allows_nobody_and_session_affinity_needs_the_proxy() 
     world.put_service(1, &json!({"loadBalancerSourceRanges": ["typo"]}));
     assert_eq!(world.backends().source_ranges, Some(Vec::new()));
     world.put_service(1, &json!({"sessionAffinity": "ClientIP"}));
-    assert_eq!(world.kernel.len(), usize::from(SERVICES) - 1);
+    assert!(world.backends().uses_proxy && world.backends().stays_local);
     let address = &world.announced.as_ref().unwrap().status.addresses[0];
     assert_eq!(address.proxy_reason.as_deref(), Some("session affinity"));
 }
