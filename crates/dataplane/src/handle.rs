@@ -135,6 +135,12 @@ impl DataplaneHandle {
         self.owner.shared.host_changes.subscribe()
     }
 
+    /// Returns true once this run's settings are in the kernel. Some of them, such as the rules in foreign
+    /// chains, follow only after the status is `in_sync`.
+    pub fn has_applied_settings(&self) -> bool {
+        lock(&self.owner.shared.report).has_applied_settings
+    }
+
     /// Returns the status of the kernel objects.
     pub fn status(&self) -> DataplaneStatus {
         lock(&self.owner.shared.report).status.clone()

@@ -69,6 +69,8 @@ pub(crate) struct Report {
     pub lightweight: bool,
     /// Whether the egress guard drops the connections of pods that it does not know.
     pub holds_new_pods: bool,
+    /// Whether this run has completed a full reconcile that knew the pod CIDRs.
+    pub has_applied_settings: bool,
 }
 
 /// The sequence number and result of the last intent (desired state) or batch of pod changes that

@@ -20,6 +20,7 @@ use crate::foreign::{
 use crate::repair_conflicts::as_repair;
 use crate::rp_filter_check;
 use crate::sysctl_paths::{IP_FORWARD, accept_ra_path, ipv6_forwarding_path, rp_filter_path};
+use weft_host::lock;
 use weft_host::machine::now_ms;
 use weft_host::text::format_utc;
 use weft_netlink::socket::NetlinkError;
@@ -88,6 +89,7 @@ impl Driver {
         let flush = self.diagnostics.last_flush.condition(Instant::now());
         self.diagnostics.conditions.insert("flush", flush.into_iter().collect());
         self.publish_report(no_changes);
+        lock(&self.shared.report).has_applied_settings |= !self.target.desired.ranges.is_empty();
         repaired.map(|_| true)
     }
 

@@ -154,7 +154,8 @@ impl Canary {
         let Some(rounds) = &self.rounds else { return };
         let mesh = &rounds.prober.mesh;
         ipam.wait_admitted().await;
-        while !rounds.dataplane.status().in_sync {
+        // A probe that passes the previous run's rules would open the rollout gate for a wrong setting.
+        while !(rounds.dataplane.status().in_sync && rounds.dataplane.has_applied_settings()) {
             sleep(MIN_PAUSE).await;
         }
         let (mut host_changes, mut views) = (rounds.dataplane.watch_host(), mesh.watch());
