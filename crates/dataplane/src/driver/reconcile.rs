@@ -1,5 +1,6 @@
 //! Full reconciliation: reads the complete kernel state and brings it to the desired state.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::time::Instant;
@@ -36,6 +37,8 @@ impl Driver {
     /// if an incoming intent or command aborted the reconcile.
     pub(crate) fn reconcile_full(&mut self) -> Result<bool, DataplaneError> {
         let must_finish = self.schedule.abort_streak >= MAX_CONSECUTIVE_ABORTS;
+        let known_links = self.cache.observed.links.values().filter(|link| !link.is_unfinished());
+        let known_links = BTreeSet::from_iter(known_links.map(|link| link.index));
         if !self.observe(must_finish)? {
             self.schedule.abort_streak += 1;
             return Ok(false);
@@ -68,7 +71,13 @@ impl Driver {
             self.record_repair(1, what);
             self.diagnostics.conflicts.record(Instant::now(), [((*what).to_owned(), 0)]);
         }
-        let repair_ops: Vec<&Op> = done.iter().filter(|op| !op.is_veth_sysctl()).collect();
+        // The plugin may still be wiring a new veth. Overtaking it is no repair.
+        let is_for_new_veth = |op: &Op| {
+            let link = op.host_veth().and_then(|name| self.cache.observed.links.get(name));
+            link.is_some_and(|link| !known_links.contains(&link.index))
+        };
+        let repair_ops: Vec<&Op> =
+            done.iter().filter(|op| !op.is_veth_sysctl() && !is_for_new_veth(op)).collect();
         if let Some(last) = repair_ops.last() {
             self.record_repair(repair_ops.len(), &last.to_string());
             let links = &self.cache.observed.links;

@@ -118,6 +118,26 @@ fn failed_operations_do_not_count_as_repairs() {
     assert_eq!(handle.status().repairs, repairs);
 }
 
+/// The plugin is descheduled after it has configured the veth, and before it has added the route.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn completing_the_wiring_of_a_new_pod_does_not_count_as_a_repair() {
+    let ns = node("overtaken");
+    let (handle, mut intent) = (ns.start(config()), intent());
+    let (key, pod) = pod("c1", "10.32.0.2");
+    let host = pod.host_ifname.clone();
+    intent.pods.insert(key, pod);
+    apply_intent(&handle, &intent);
+    ns.sh(&format!("ip link add {host} type veth peer name pod0 && ip link set {host} up"));
+    // A new address triggers a reconcile.
+    ns.sh("ip addr add 203.0.113.1/32 dev lo");
+    eventually("a reconcile", || handle.addresses().contains(&[203, 0, 113, 1].into()));
+    eventually("the pod's route", || ns.sh("ip route show 10.32.0.2").contains(&host));
+    assert_eq!(handle.status().last_repair, None);
+    ns.sh("ip route del 10.32.0.2");
+    eventually("a repair", || handle.status().repairs > 0);
+}
+
 /// Models dhcpcd, which treats every new device as a NIC.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
