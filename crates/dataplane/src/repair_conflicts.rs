@@ -96,7 +96,10 @@ impl RepairConflicts {
         let mut contested: Vec<_> = self
             .repairs
             .iter()
-            .filter(|(_, history)| history.times.len() >= CONFLICT_THRESHOLD)
+            // ConnMan adds a default route only once for each veth, but it disconnects the host each time.
+            .filter(|((what, _), history)| {
+                history.times.len() >= CONFLICT_THRESHOLD || what.starts_with(DEL_DEFAULT_PREFIX)
+            })
             .collect();
         if contested.is_empty() {
             return None;
@@ -104,7 +107,10 @@ impl RepairConflicts {
         contested.sort_by_key(|(_, history)| (history.rank, Reverse(history.times.len())));
         let listed = contested.iter().take(MAX_LISTED_REPAIRS);
         let listed: Vec<_> = listed
-            .map(|((what, _), history)| format!("`{what}` {} times", history.times.len()))
+            .map(|((what, _), history)| match history.times.len() {
+                1 => format!("`{what}`"),
+                count => format!("`{what}` {count} times"),
+            })
             .collect();
         let more = match contested.len().saturating_sub(MAX_LISTED_REPAIRS) {
             0 => String::new(),
@@ -175,17 +181,17 @@ mod tests {
 
     #[test]
     fn conflict_with_dhcp_client_gets_dhcp_hint() {
-        let hint = |op: &Op| {
+        let hint = |op: &Op, count| {
             let (mut conflicts, start) = (RepairConflicts::default(), Instant::now());
-            for second in 0..5 {
+            for second in 0..count {
                 let repair = as_repair(op, &BTreeMap::new(), false);
                 conflicts.record(start + Duration::from_secs(second), repair);
             }
             conflicts.condition(start + Duration::from_secs(5)).unwrap().hint
         };
         let route = DhcpDefault { dev: "weft-vx".to_owned(), family: Family::V4, metric: 205 };
-        assert!(hint(&Op::DelDefault(route)).contains("denyinterfaces weft*"));
-        assert!(hint(&Op::DelLink("weft".to_owned())).contains("nft monitor"));
+        assert!(hint(&Op::DelDefault(route), 1).contains("denyinterfaces weft*"));
+        assert!(hint(&Op::DelLink("weft".to_owned()), 5).contains("nft monitor"));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_proto::Family;
-use weft_proto::names::{BRIDGE, VXLAN};
+use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
 use super::spec::{AddRule, net};
 use crate::DataplaneConfig;
@@ -50,6 +50,23 @@ pub(crate) fn drop_invalid(ranges: &[IpNet], config: &DataplaneConfig, add: &mut
         let leaving = inside.fold(pods, |rule, range| rule.not_destination(*range));
         add("forward", leaving.not_oif_prefix(BRIDGE).verdict(verdict, target));
     }
+}
+
+/// Adds a rule that drops the packets of masqueraded connections while a DHCP client has pointed the
+/// default route at a pod's veth. The kernel would delete their conntrack entries, because their output
+/// interface has changed. The agent removes such a route, and the pods retransmit.
+///
+/// A deliberate route through a pod has that pod as its next hop.
+pub(crate) fn drop_misrouted(ranges: &[IpNet], add: &mut AddRule<'_>) {
+    let ipv4_ranges = || ranges.iter().copied().filter(|range| range.addr().is_ipv4());
+    if ipv4_ranges().next().is_none() {
+        return;
+    }
+    let external =
+        ipv4_ranges().fold(Rule::default().ip_version(Family::V4), Rule::not_destination);
+    let to_veth = external.oif_prefix(BRIDGE).not_oif_prefix(VXLAN);
+    let masqueraded = to_veth.iif_group(POD_GROUP).was_snat().in_direction(false);
+    add("forward", ipv4_ranges().fold(masqueraded, Rule::not_next_hop).verdict(NF_DROP, None));
 }
 
 /// Adds an nftables `return` rule for each destination, so its packets skip the rest of `chain`.

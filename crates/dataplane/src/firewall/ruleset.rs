@@ -264,6 +264,7 @@ fn add_filter_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     add("reentering", Rule::default().verdict(NF_DROP, None));
     // This must precede the `goto` that leaves the chain for SYN and SYN-ACK packets.
     egress::drop_invalid(params.ranges, params.config, add);
+    egress::drop_misrouted(params.ranges, add);
     if params.config.fast_path {
         fast_path::add_rules(&params.config.fast_path_scope, add);
     }

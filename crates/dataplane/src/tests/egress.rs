@@ -232,3 +232,21 @@ fn source_port_is_preserved_for_all_servers() {
     let client = bind_udp(&fixture.pods[0], &format!("0.0.0.0:{VXLAN_PORT}"));
     assert_ne!(source_seen_by(&client, &servers[0]).port(), VXLAN_PORT);
 }
+
+/// Models ConnMan, which adds such a route for each new veth.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_connection_survives_a_default_route_into_a_pod() {
+    let mut fixture = Fixture::new("misrouted", false);
+    let at = SocketAddr::new(ip("192.0.2.254"), 4000);
+    let listener = fixture.outside.run(|| TcpListener::bind(at).unwrap());
+    let mut client = fixture.pods[0].run(|| TcpStream::connect(at).unwrap());
+    let (mut served, _) = listener.accept().unwrap();
+    stop(fixture.handle.take().unwrap());
+    let veth = &fixture.intent.pods.values().next_back().unwrap().host_ifname;
+    fixture.node.sh(&format!("ip route add {} dev {veth}", at.ip()));
+    client.write_all(b"x").unwrap();
+    fixture.node.sh(&format!("ip route del {}", at.ip()));
+    served.set_read_timeout(Some(SOCKET_TIMEOUT)).unwrap();
+    served.read_exact(&mut [0]).unwrap();
+}

@@ -232,11 +232,19 @@ impl Rule {
         self.address(false, NFT_CMP_NEQ, net)
     }
 
+    /// Matches if the next hop of the packet's route is outside `net`.
+    pub fn not_next_hop(self, net: IpNet) -> Self {
+        self.load_next_hop(Family::of_net(&net)).compare_prefix(NFT_CMP_NEQ, net)
+    }
+
     fn address(self, source: bool, op: u32, net: IpNet) -> Self {
-        let rule = self.load_address(source, Family::of_net(&net), REG);
+        self.load_address(source, Family::of_net(&net), REG).compare_prefix(op, net)
+    }
+
+    fn compare_prefix(self, op: u32, net: IpNet) -> Self {
         let (network, mask) = (octets(net.network()), octets(net.netmask()));
         let host = usize::from(net.prefix_len()) == network.len() * 8;
-        let rule = if host { rule } else { rule.mask(REG, &mask) };
+        let rule = if host { self } else { self.mask(REG, &mask) };
         rule.compare(REG, op, &network)
     }
 
