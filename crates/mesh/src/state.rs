@@ -210,23 +210,28 @@ impl State {
                 "handshake rejected: {}", failure.message
             );
         }
-        if failure.code == Failure::NAME && lock(&self.cluster.id).is_none() {
-            let mut dispute = lock(&self.diagnostics.name_dispute);
-            let was_lost = dispute.is_lost();
-            if peer.name == self.own.name {
-                dispute.record_namesake();
-            } else if !by_us {
-                dispute.record_refusal(Instant::now());
-            }
-            if dispute.is_lost() && !was_lost {
-                tracing::warn!("a running member has this node's name: the agent stops connecting");
-            }
-        }
         // A rejected node waits up to a second for the peer's proof, and another attempt may have
         // succeeded meanwhile.
         let is_connected = lock(&self.transport.pool).get(peer.node).is_some();
         if !is_connected || failure.code == Failure::CLONE {
             lock(&self.diagnostics.rejections).record(peer, by_us, failure, Instant::now());
+        }
+    }
+
+    /// Records that an authenticated peer has refused this node's name. A member ignores that.
+    pub(crate) fn record_name_refusal(&self, peer_name: &str, is_confirmed: bool) {
+        if lock(&self.cluster.id).is_some() {
+            return;
+        }
+        let mut dispute = lock(&self.diagnostics.name_dispute);
+        let was_lost = dispute.is_lost();
+        if is_confirmed {
+            dispute.record_confirmation();
+        } else if peer_name != self.own.name {
+            dispute.record_refusal(Instant::now());
+        }
+        if dispute.is_lost() && !was_lost {
+            tracing::warn!("a running member has this node's name: the agent stops connecting");
         }
     }
 

@@ -98,6 +98,8 @@ impl Failure {
     pub const EVICTED: u16 = 10;
     /// An internal error occurred on the serving side.
     pub const INTERNAL: u16 = 11;
+    /// As [`Self::NAME`], and the member with that name has responded during this handshake.
+    pub const NAME_CONFIRMED: u16 = 12;
 }
 
 /// A success response without data.

@@ -8,7 +8,7 @@ use weft_tests::conditions::{
     CONDITION_TIMEOUT, find_condition, wait_condition, wait_no_condition,
 };
 use weft_tests::fault_log::{human_duration, record_fault};
-use weft_tests::{Cluster, Node, Result, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
 
 const ORIGINAL: usize = 2;
 const COPY: usize = 4;
@@ -105,6 +105,8 @@ fn a_cloned_node_leases_nothing_while_the_original_runs() -> Result {
 #[test]
 fn a_refused_node_with_the_same_name_does_not_replace_a_member_that_is_down() -> Result {
     let builder = Cluster::builder().nodes(4).peers(3).node_env(COPY, "NODE_NAME", "n2");
+    // The second n2 knows only n1, and so never meets the first.
+    let builder = builder.node_env(COPY, "KUBE_PEERS", "172.31.117.11");
     let mut cluster = builder.stopped().start()?;
     for number in 1..=3 {
         cluster.node_mut(number).start()?;
@@ -112,7 +114,7 @@ fn a_refused_node_with_the_same_name_does_not_replace_a_member_that_is_down() ->
     cluster.wait_ready()?;
     let pods = cluster.add_pods_on(&[1, ORIGINAL])?;
     cluster.node_mut(COPY).start()?;
-    wait_until("the second n2 to be refused", CONDITION_TIMEOUT, || {
+    wait_until("the second n2 to be refused", WAIT_TIMEOUT, || {
         let log = std::fs::read_to_string(&cluster.node(COPY).spec().log)?;
         Ok(log.contains("stops connecting"))
     })?;

@@ -245,6 +245,19 @@ async fn is_responsive(conn: &Conn) -> bool {
     }
 }
 
+/// Returns true if a member has the peer's name, and responds now.
+async fn is_name_holder_running(state: &State, peer: &Hello) -> bool {
+    let is_member = |node: &NodeId| lock(&state.cluster.members).contains(node);
+    if peer.name == state.own.name {
+        return is_member(&state.own.me);
+    }
+    let holder = state.name_conflict(&peer.name, peer.node).filter(is_member);
+    match holder.and_then(|holder| lock(&state.transport.pool).get(holder)) {
+        Some(conn) => is_responsive(&conn).await,
+        None => false,
+    }
+}
+
 /// Looks for another, unconnected machine with the peer's identity. Dials the addresses in the
 /// peer's record, or those saved by the previous run of the agent.
 async fn find_other_holder(
@@ -454,7 +467,8 @@ async fn client_handshake(
         DialError::Rejected(failure)
     };
     if response.is::<Failure>() {
-        let failure: Failure = response.decode().map_err(|e| DialError::Failed(e.to_string()))?;
+        let mut failure: Failure =
+            response.decode().map_err(|e| DialError::Failed(e.to_string()))?;
         let verified = receive_proof(state, quic, &exporter, key).await;
         if let Some(peer) = verified.as_ref().filter(|_| failure.code == Failure::CLONE) {
             if peer.node == state.own.me {
@@ -465,6 +479,12 @@ async fn client_handshake(
                 state
                     .record_clone_rejection(peer.node, format!("`{name}` at {address}: {message}"));
             }
+        }
+        if matches!(failure.code, Failure::NAME | Failure::NAME_CONFIRMED) {
+            if let Some(peer) = &verified {
+                state.record_name_refusal(&peer.name, failure.code == Failure::NAME_CONFIRMED);
+            }
+            failure.code = Failure::NAME;
         }
         return Err(reject(false, failure, verified.as_ref()));
     }
@@ -589,9 +609,12 @@ async fn server_handshake(
             write_frame(&mut send, &ack).await.map_err(|e| e.to_string())?;
             guard.0 = None;
         }
-        Err(failure) => {
+        Err(mut failure) => {
             let peer_info = Some((&peer, Role::Client, &exporter));
             record_rejection(state, (address, key), true, &failure, peer_info);
+            if failure.code == Failure::NAME && is_name_holder_running(state, &peer).await {
+                failure.code = Failure::NAME_CONFIRMED;
+            }
             let response = Frame::new(&failure).map_err(|e| e.to_string())?;
             write_frame(&mut send, &response).await.map_err(|e| e.to_string())?;
             // Wait until the peer has received the rejection, or until the timeout.

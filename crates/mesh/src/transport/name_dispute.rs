@@ -12,26 +12,26 @@ const MAX_SUCCESSOR_WAIT: Duration = Duration::from_secs(60);
 /// What a node that has not joined a cluster has learned from handshakes that failed because of its name.
 #[derive(Debug, Default)]
 pub(crate) struct NameDispute {
-    /// The first and the last time that a third node has said that a live member has this name.
+    /// The first and the last time that a peer has said that a live member has this name.
     refusals: Option<(Instant, Instant)>,
-    has_met_namesake: bool,
+    is_confirmed: bool,
 }
 
 impl NameDispute {
-    /// Records a handshake with a node that has this node's name.
-    pub(crate) fn record_namesake(&mut self) {
-        self.has_met_namesake = true;
+    /// Records that the member with this node's name has just responded to a peer, or to this node.
+    pub(crate) fn record_confirmation(&mut self) {
+        self.is_confirmed = true;
     }
 
-    /// Records that a third node has refused this node's name.
+    /// Records that a peer has refused this node's name.
     pub(crate) fn record_refusal(&mut self, now: Instant) {
         self.refusals.get_or_insert((now, now)).1 = now;
     }
 
     /// Returns true if a member with this name has run at the same time as this node.
     pub(crate) fn is_lost(&self) -> bool {
-        self.refusals
-            .is_some_and(|(first, last)| self.has_met_namesake || last - first > MAX_SUCCESSOR_WAIT)
+        self.is_confirmed
+            || self.refusals.is_some_and(|(first, last)| last - first > MAX_SUCCESSOR_WAIT)
     }
 }
 
@@ -41,14 +41,13 @@ mod tests {
 
     #[test]
     fn a_dispute_is_lost_to_a_member_that_is_seen_or_that_stays_alive() {
-        let is_lost = |has_met_namesake, seconds: &[u64]| {
+        let is_lost = |is_confirmed, seconds: &[u64]| {
             let (mut dispute, start) =
-                (NameDispute { has_met_namesake, refusals: None }, Instant::now());
+                (NameDispute { is_confirmed, refusals: None }, Instant::now());
             seconds.iter().for_each(|it| dispute.record_refusal(start + Duration::from_secs(*it)));
             dispute.is_lost()
         };
         assert!(!is_lost(false, &[0, 5, 30]), "the predecessor is not yet known to be dead");
-        assert!(!is_lost(true, &[]), "neither of the two is a member");
         assert!(is_lost(true, &[0]) && is_lost(false, &[0, 30, 61]));
     }
 }
