@@ -162,6 +162,7 @@ fn build_chains(interface: &Interface, tag: [u8; 4]) -> [ChainSpec; 2] {
         solicited().set_solicitation_label(tag),
         solicited().advertise(advertisement),
         solicited().confirm_reachability(advertisement),
+        solicited().defend_address(mac),
     ];
     let respond = format!("respond-{index}");
     let entry = ChainSpec::new(

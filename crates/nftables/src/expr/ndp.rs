@@ -4,6 +4,8 @@
 //! the solicitation into an advertisement and sends it back. It belongs in a chain of the `netdev`
 //! family.
 
+use std::net::{IpAddr, Ipv6Addr};
+
 use weft_proto::Family;
 
 use super::{REG, Rule};
@@ -12,6 +14,7 @@ use weft_netlink::uapi::*;
 // Headers of the link-layer address options: type, and length in units of eight bytes.
 const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];
 const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 // Offsets in both messages.
 const FLAGS_OFFSET: u32 = 4;
 const TARGET_OFFSET: u32 = 8;
@@ -50,6 +53,14 @@ impl Rule {
             .reply_with(advertisement)
     }
 
+    /// Replies to duplicate address detection (RFC 4861, 7.2.4). The reply keeps any nonce option.
+    pub fn defend_address(self, mac: [u8; 6]) -> Self {
+        self.source(IpAddr::from(Ipv6Addr::UNSPECIFIED).into())
+            .icmp_type(ND_NEIGHBOR_SOLICIT)
+            .load_immediate(REG, &ALL_NODES.octets())
+            .send_advertisement(ND_NA_FLAG_ROUTER, mac)
+    }
+
     /// Matches an unsolicited neighbor advertisement whose IPv6 header starts with these bytes.
     pub fn unsolicited_advertisement(self, first_word: [u8; 4]) -> Self {
         self.load_network(0, 4)
@@ -69,8 +80,12 @@ impl Rule {
         let flags = ND_NA_FLAG_ROUTER
             | ND_NA_FLAG_SOLICITED
             | if overrides { ND_NA_FLAG_OVERRIDE } else { 0 };
-        self.load_address(true, Family::V6, REG)
-            .store_payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16)
+        self.load_address(true, Family::V6, REG).send_advertisement(flags, mac)
+    }
+
+    /// Rewrites a solicitation into an advertisement for the destination in [`REG`], and sends it back.
+    fn send_advertisement(self, flags: u8, mac: [u8; 6]) -> Self {
+        self.store_payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16)
             .load_ndp_target(REG)
             .store_payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16)
             .set_payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, &[ND_NEIGHBOR_ADVERT, 0])

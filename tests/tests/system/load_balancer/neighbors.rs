@@ -86,3 +86,19 @@ fn filtered_heartbeats_are_reported_until_they_pass() -> Result {
     cluster.underlay().exec(&["nft", "delete table netdev switch"])?;
     wait_healthy(cluster.nodes())
 }
+
+/// The agent is down, so that no announcement can take the place of the answer.
+#[test]
+fn duplicate_address_detection_finds_an_ipv6_address_in_use() -> Result {
+    let mut cluster = start(1, "172.31.117.0/24")?;
+    create_service(&cluster)?;
+    wait_owner(cluster.node(1), "n1")?;
+    cluster.node_mut(1).kill9()?;
+    let host = cluster.underlay();
+    host.exec(&["sysctl", "-w", "net.ipv6.conf.br0.accept_dad=1"])?;
+    host.ip(&format!("addr add {}/64 dev br0\n", VIP.0[1]))?;
+    wait_until("the address to be refused", CONDITION_TIMEOUT, || {
+        Ok(host.exec(&["ip", "-6", "addr", "show", "dadfailed"])?.contains(VIP.0[1]))
+    })
+    .map(drop)
+}
