@@ -164,6 +164,15 @@ fn check_address(
             format!("the host with the MAC {} uses {address}", format_mac(*mac)),
         ));
     }
+    if let [Holder::Node(_), Holder::Node(_)] = holders {
+        let names = context.cluster.members.keys();
+        let owners = names.filter(|name| holders.contains(&Holder::Node(NodeKey::of(name))));
+        let why = format!(
+            "{address} has two owners ({}), because the LAN passes no heartbeats between them",
+            join_first(Vec::from_iter(owners).iter(), holders.len())
+        );
+        return Some((Reason::HeartbeatsFiltered, why));
+    }
     let is_announced_otherwise =
         context.settings.uses_bgp(ip.pool) || ip.pool.announce.as_ref().is_some_and(Vec::is_empty);
     let why = match context.lan.interface(address, ip.pool) {

@@ -32,6 +32,8 @@ const FAILURE_TICKS: u64 = 10;
 const OTHER_CLUSTER_TICKS: u64 = 100;
 /// An announcement without a heartbeat in this many preceding ticks shows that heartbeats are lost.
 const HEARTBEAT_LOSS_TICKS: u64 = 20;
+/// Two owners that hear each other need much less time to agree.
+const SPLIT_TICKS: u64 = 30;
 /// How long a candidate waits for objections before it takes the address.
 const CANDIDATE_TICKS: u64 = 3;
 /// How long an owner that has become ineligible waits for a successor.
@@ -101,6 +103,16 @@ struct ForeignUser {
     is_weft: bool,
 }
 
+/// Two other nodes that both claim to own an address.
+#[derive(Debug, Clone, Copy)]
+struct Split {
+    /// In ascending order.
+    owners: [NodeKey; 2],
+    since: u64,
+    /// The last tick at which a claim of one followed a claim of the other.
+    seen_at: u64,
+}
+
 /// The state of the election for one address.
 #[derive(Debug)]
 struct Entry {
@@ -110,6 +122,7 @@ struct Entry {
     eligible_at: u64,
     owner: Option<RemoteOwner>,
     foreign: Option<ForeignUser>,
+    split: Option<Split>,
     /// The last tick at which another node's heartbeat had the address, or else the first tick.
     heard_claim_at: u64,
     /// The MAC and the tick of the last announcement from a node whose heartbeats do not arrive.
@@ -125,6 +138,16 @@ struct Entry {
 impl Entry {
     fn is_owned(&self) -> bool {
         matches!(self.role, Role::Owner { .. })
+    }
+
+    /// Notices if `node` claims to own the address instead of the last owner.
+    fn detect_split(&mut self, node: NodeKey, now: u64) {
+        let Some((last, _)) = self.owner.and_then(|owner| owner.agent) else { return };
+        if last != node {
+            let since = self.split.map_or(now, |split| split.since);
+            self.split =
+                Some(Split { owners: [last.min(node), last.max(node)], since, seen_at: now });
+        }
     }
 
     /// Returns the silence after which the address counts as free.
@@ -193,6 +216,7 @@ impl Election {
                 eligible_at: self.now,
                 owner: None,
                 foreign: None,
+                split: None,
                 heard_claim_at: self.now,
                 unheard_owner: None,
                 rebalances: false,
@@ -279,6 +303,7 @@ impl Election {
                 (entry.role, self.next_heartbeat) = (NEW_OWNER, 0);
             }
             (_, true) => {
+                entry.detect_split(node, self.now);
                 if entry.owner.is_none() {
                     entry.foreign = None;
                 }
@@ -378,6 +403,7 @@ impl Election {
                 entry.eligible_at = now;
             }
             entry.foreign.take_if(|user| now > user.heard_at + NEIGHBOR_EXPIRY_TICKS);
+            entry.split.take_if(|split| now > split.seen_at + FAILURE_TICKS);
             entry.unheard_owner.take_if(|(_, at)| now > *at + NEIGHBOR_EXPIRY_TICKS);
             let should_preempt = entry.owner.is_some_and(|owner| {
                 now > owner.claimed_at + self.grace_ticks
@@ -464,9 +490,14 @@ impl Election {
         self.entries.get(&address).is_some_and(Entry::is_owned)
     }
 
-    /// Returns everything that answers for an address: its owner first, and then a conflicting user.
+    /// Returns everything that answers for an address: its owner first, and then a second owner or
+    /// a conflicting user.
     pub(crate) fn holders(&self, address: IpAddr) -> Vec<Holder> {
         let Some(entry) = self.entries.get(&address) else { return Vec::new() };
+        if let Some(split) = entry.split.filter(|split| split.seen_at >= split.since + SPLIT_TICKS)
+        {
+            return split.owners.map(Holder::Node).into();
+        }
         let remote = entry
             .owner
             .map(|it| it.agent.map_or(Holder::SilentNode(it.mac), |(node, _)| Holder::Node(node)));
