@@ -183,6 +183,7 @@ impl Overlay {
             consensus: consensus.clone(),
             ipam: ipam.clone(),
             addresses: addresses.clone(),
+            tunnel_probes: probes.clone(),
             reports: ReportRelay::serve(inputs.liveness.clone(), &mesh, consensus.clone()),
         });
         tasks.add(kernel_prober.clone().run());

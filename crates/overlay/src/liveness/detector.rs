@@ -99,6 +99,8 @@ struct Record {
     silence: Duration,
     /// The time for which the kernel has not answered its probes, although the agent responds.
     silence_with_agent: Duration,
+    /// Whether the tunnel's own probes are lost too, so that no firewall rule for one port explains the silence.
+    is_tunnel_failing: bool,
     is_probe_pending: bool,
     /// Whether another node has reported those losses.
     is_reported: bool,
@@ -162,7 +164,7 @@ impl Record {
             return;
         }
         self.has_answered_without_agent = false;
-        if self.silence >= firewall_timeout {
+        if self.silence >= firewall_timeout && !self.is_tunnel_failing {
             self.has_answered = false;
         }
         if !self.has_answered || !is_probed_with_agent {
@@ -266,6 +268,13 @@ impl Detector {
             record.is_reported = true;
             record.lost = record.lost.max(REPORTED_LOSSES);
             self.active.insert(node);
+        }
+    }
+
+    /// Sets the nodes whose tunnel has lost its last probe.
+    pub(super) fn set_failing_tunnels(&mut self, nodes: &BTreeSet<NodeId>) {
+        for (node, record) in &mut self.records {
+            record.is_tunnel_failing = nodes.contains(node);
         }
     }
 

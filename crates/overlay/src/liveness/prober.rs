@@ -22,6 +22,7 @@ use super::reports::ReportRelay;
 use super::{Liveness, NodeState};
 use crate::addresses::{OverlayAddresses, same_family_pair};
 use crate::connect::{self, CLOSED_PORT, CONNECT_TIMEOUT};
+use crate::probe::driver::ProbeDriver;
 
 /// The interval between rounds without probes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -38,6 +39,7 @@ pub(crate) struct KernelProber {
     pub(crate) ipam: Arc<IpamService>,
     pub(crate) addresses: Arc<OverlayAddresses>,
     pub(crate) reports: Arc<ReportRelay>,
+    pub(crate) tunnel_probes: Arc<ProbeDriver>,
 }
 
 impl KernelProber {
@@ -110,6 +112,8 @@ impl KernelProber {
         let others = ledger.members().map(|(node, _)| node).filter(|node| *node != me);
         let members = BTreeMap::from_iter(others.map(|node| (node, !view.is_alive(node))));
         let shared = &self.liveness.0;
+        let failing_tunnels = self.tunnel_probes.peers_with_probe_loss().into_iter().collect();
+        lock(&shared.detector).set_failing_tunnels(&failing_tunnels);
         let round = lock(&shared.detector).begin_round(&members, mode, elapsed);
         round.reports.iter().for_each(|node| self.reports.report(*node));
         for &node in &round.probes {

@@ -75,6 +75,15 @@ fn a_firewall_that_drops_the_probes_stops_no_node_for_long() {
 }
 
 #[test]
+fn a_failing_tunnel_is_not_taken_for_a_firewall() {
+    let detector = &mut Detector::default();
+    assert_eq!(run(detector, 1, false, true, true), Up);
+    detector.set_failing_tunnels(&[NODE].into());
+    assert_eq!(run(detector, 2 * FIREWALL_THRESHOLD, false, false, true), KernelSilent);
+    assert_eq!(run(detector, 1, true, false, true), Dead);
+}
+
+#[test]
 fn a_verdict_ends_when_the_node_can_no_longer_be_probed() {
     let detector = &mut Detector::default();
     assert_eq!(run(detector, 1, true, true, false), AgentDown);
