@@ -2,12 +2,12 @@
 //!
 //! A client's packets reach the pod's node through the tunnel, and pass such a check only by a mark.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::read::{
-    Criterion, End, Match, ParsedRule, Scope, for_each_chain, for_each_rule, table_name,
+    Criterion, End, Match, ParsedRule, Scope, Verdict, for_each_chain, for_each_rule, table_name,
 };
 use weft_proto::Family;
 use weft_proto::names::BRIDGE;
@@ -15,18 +15,26 @@ use weft_proto::names::BRIDGE;
 use super::observers::{list_observed_tables, may_observe};
 
 /// Returns the families with such a rule in nftables or iptables-nft. A rule does not count if it is for
-/// one interface, or if its chain has treated weft's interfaces before.
+/// one interface, or if its chain has treated weft's interfaces before. Nor does it count if all jumps to
+/// its chain are for other interfaces.
 pub fn find_strict_families(nft: &mut NetlinkSocket) -> Result<BTreeSet<Family>, NetlinkError> {
     let mut families = BTreeSet::new();
     for (table_family, table) in list_observed_tables(nft)? {
         let (mut checks, mut exempting_chains) = (Vec::new(), BTreeSet::new());
+        // For each target of a jump, whether packets from the tunnel may take one.
+        let mut is_reached = BTreeMap::<String, bool>::new();
         for_each_rule(nft, Scope::table(table_family, &table), |rule| {
+            if let Some(Verdict::Jump(target) | Verdict::Goto(target)) = &rule.verdict {
+                *is_reached.entry(target.clone()).or_default() |=
+                    !is_for_one_interface(&rule) || tests_weft_input(&rule);
+            }
             if tests_weft_input(&rule) {
                 exempting_chains.insert(rule.chain);
             } else if !exempting_chains.contains(&rule.chain) {
                 checks.extend(strict_lookup_flags(&rule).map(|flags| (rule, flags)));
             }
         })?;
+        checks.retain(|(rule, _)| is_reached.get(&rule.chain) != Some(&false));
         for (rule, flags) in checks {
             // The mark is gone before the forward hook.
             if flags & NFTA_FIB_F_MARK == 0
@@ -69,21 +77,24 @@ fn tests_weft_input(rule: &ParsedRule) -> bool {
     })
 }
 
-/// Returns the `NFTA_FIB_F_*` flags if the rule acts on a strict reverse path check for all interfaces.
-/// Unknown conditions are assumed to match.
-fn strict_lookup_flags(rule: &ParsedRule) -> Option<u32> {
-    const STRICT_FLAGS: u32 = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF;
-    let is_for_one_interface = rule.required().any(|it| {
+fn is_for_one_interface(rule: &ParsedRule) -> bool {
+    rule.required().any(|it| {
         matches!(
             it,
             Criterion::Interface(End::Source, _) | Criterion::InterfaceIndex(End::Source, _)
         )
-    });
+    })
+}
+
+/// Returns the `NFTA_FIB_F_*` flags if the rule acts on a strict reverse path check for all interfaces.
+/// Unknown conditions are assumed to match.
+fn strict_lookup_flags(rule: &ParsedRule) -> Option<u32> {
+    const STRICT_FLAGS: u32 = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF;
     let flags = rule.matches.iter().find_map(|it| match it.criterion {
         Criterion::RouteExists(flags) if flags & STRICT_FLAGS == STRICT_FLAGS => Some(flags),
         _ => None,
     });
-    flags.filter(|_| rule.verdict.is_some() && !is_for_one_interface)
+    flags.filter(|_| rule.verdict.is_some() && !is_for_one_interface(rule))
 }
 
 fn applies_to(rule: &ParsedRule, table_family: u8, family: Family) -> bool {
@@ -113,6 +124,10 @@ mod tests {
         let iptables = |flags| {
             format!("iptables-nft -t raw -A PREROUTING -m rpfilter {flags} --invert -j DROP")
         };
+        let with_guests = |rules| {
+            nft(rules)
+                .replace("chain c", "chain guests { fib saddr . iif oif missing drop; }; chain c")
+        };
         let ns = Ns::new("rpf");
         for (command, expected) in [
             (nft("fib saddr . iif oif missing drop"), &Family::ALL[..]),
@@ -128,6 +143,8 @@ mod tests {
             (nft("fib saddr . iif oif missing counter"), &[]),
             (nft("iifname wan fib saddr . iif oif missing drop"), &[]),
             (nft("iifname \"weft*\" accept; fib saddr . iif oif missing drop"), &[]),
+            (with_guests("iifname virbr0 jump guests"), &[]),
+            (with_guests("iifname virbr0 jump guests; jump guests"), &Family::ALL),
             (iptables(""), &[Family::V4]),
             (iptables("--validmark"), &[]),
             (iptables("--loose"), &[]),
