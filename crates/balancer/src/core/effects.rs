@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use weft_bgp::{PeerConfig, Routes};
 use weft_dataplane::EgressGuard;
 use weft_layer2::Request;
@@ -18,7 +19,7 @@ use crate::plan::Context;
 use crate::plan::addresses::VirtualIps;
 use crate::plan::egress::EgressPlan;
 use crate::plan::frontends::BackendChange;
-use crate::plan::return_path::{Uplink, select_uplink};
+use crate::plan::return_path::{Uplink, select_uplink, source_routed_interface};
 use crate::plan::routing::{MarkRoute, RoutingPlan};
 use crate::problem::Problem;
 
@@ -68,6 +69,10 @@ impl TableUpdate {
             return Self::Remove;
         }
         let own = virtual_ips.iter().filter(|(address, _)| in_family(address));
+        let source_routed = own
+            .clone()
+            .filter_map(|(address, ip)| source_routed_interface(context, *address, ip.pool));
+        let subnets = source_routed.flat_map(|interface| &interface.addresses).map(IpNet::trunc);
         let services = own.flat_map(|(_, ip)| &ip.services);
         let Context { cluster, config, host, .. } = context;
         Self::Write(Box::new(TableContents {
@@ -81,6 +86,7 @@ impl TableUpdate {
                 protected_ports: [config.mesh_port, config.vxlan_port],
                 api_vips: cluster.protected.api_vips.iter().copied().collect(),
                 snat_clients: host.snat_clients.clone(),
+                source_routed_subnets: subnets.filter(|net| in_family(&net.addr())).collect(),
                 lacks_dup: host.lacks_dup,
             },
         }))

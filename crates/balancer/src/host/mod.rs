@@ -10,9 +10,10 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use nix::libc::EOPNOTSUPP;
 use weft_netlink::events::{Events, Source};
 use weft_netlink::route::{self, Link, Route};
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::uapi::*;
 use weft_nftables::expr::Rule;
 use weft_nftables::fib::supports_rule;
@@ -148,11 +149,19 @@ fn read_default_routes(socket: &mut NetlinkSocket) -> Result<Vec<DefaultRoute>, 
         })
     })?;
     routes.sort_by_key(|route| (route.table != RT_TABLE_MAIN, route.metric));
+    let rules = socket.query(&route::dump(RTM_GETRULE, None), route::Rule::parse);
+    let mut rules = ignore_errnos(rules, &[EOPNOTSUPP])?;
+    rules.retain(|rule| !rule.inverted);
     let convert = |route: Route| DefaultRoute {
         family: Family::of_net(&route.dst),
         is_in_main_table: route.table == RT_TABLE_MAIN,
         links: route.links().collect(),
         gateway: route.gateway,
+        sources: rules
+            .iter()
+            .filter(|rule| rule.table == route.table)
+            .filter_map(|rule| rule.src)
+            .collect(),
     };
     Ok(routes.into_iter().map(convert).collect())
 }

@@ -173,7 +173,8 @@ impl RuleBuilder<'_> {
             rule().jump("find-hop-reply"),
             self.lookup(gateway_key(), UPLINK_GATEWAYS).goto("to-gateway"),
         ];
-        let to_gateway = [rule().jump("prepare-copy"), self.send_to_gateway(gateway_key())];
+        let to_gateway =
+            [rule().jump("prepare-copy"), self.send_to_gateway(gateway_key(), UPLINK_GATEWAYS)];
         [
             ChainSpec::new("reply", reply),
             ChainSpec::new("symmetric-reply", symmetric),
@@ -189,7 +190,7 @@ impl RuleBuilder<'_> {
         let api_vips =
             inputs.api_vips.iter().filter(|address| Family::of(**address) == self.family);
         rules.extend(api_vips.map(|address| accept(rule().destination((*address).into()))));
-        let gateway_key = self.load_source_and_link(rule(), Rule::load_route_oif_index);
+        let gateway_key = |rule| self.load_source_and_link(rule, Rule::load_route_oif_index);
         let from_egress_ip = self.is_from_any_of(rule(), EGRESS_IPS);
         let link = self.load_source_and_link(from_egress_ip, Rule::load_route_oif_index);
         rules.extend([
@@ -197,8 +198,14 @@ impl RuleBuilder<'_> {
             discard(link.not_in(&self.names.get(EGRESS_LINKS), REG)),
             rule().jump("find-hop-reply"),
             rule().jump("prepare-copy"),
-            self.send_to_gateway(gateway_key),
+            self.send_to_gateway(gateway_key(rule()), UPLINK_GATEWAYS),
         ]);
+        // Unlike the route lookup above, `dup` ignores the source address, and would take the default route.
+        if !inputs.source_routed_subnets.is_empty() {
+            let off_link =
+                inputs.source_routed_subnets.iter().copied().fold(rule(), Rule::not_destination);
+            rules.push(self.send_to_gateway(gateway_key(off_link), SOURCE_GATEWAYS));
+        }
         // The kernel routes no packet whose source is local, as a floating IP can be.
         let copy =
             |rule: Rule| discard(self.duplicate(rule.load_address(false, self.family, REG), None));
@@ -208,9 +215,9 @@ impl RuleBuilder<'_> {
         ChainSpec::new("returned", rules)
     }
 
-    fn send_to_gateway(&self, key: Rule) -> Rule {
+    fn send_to_gateway(&self, key: Rule, gateways: &str) -> Rule {
         let device = REG + self.address_registers();
-        let gateway = self.lookup(key, UPLINK_GATEWAYS).load_address(true, self.family, device);
+        let gateway = self.lookup(key, gateways).load_address(true, self.family, device);
         discard(self.duplicate(
             gateway.lookup(&self.names.get(UPLINKS), device, Some(device)),
             Some(device),

@@ -16,7 +16,9 @@ use crate::plan::addresses::VirtualIps;
 use crate::plan::buckets::{ENDPOINT_BUCKETS, assign_buckets, select_range};
 use crate::plan::egress::EgressPlan;
 use crate::plan::frontends::{Backends, Frontend};
-use crate::plan::return_path::{Uplink, can_return_through, remote_owner, select_uplink};
+use crate::plan::return_path::{
+    Uplink, can_return_through, remote_owner, select_uplink, source_routed_interface,
+};
 
 /// All virtual IPs.
 pub(super) const ADDRESSES: &str = "addresses";
@@ -79,6 +81,8 @@ pub(super) const DEFAULT_HOPS: &str = "default-hops";
 pub(super) const HOPS: &str = "hops";
 /// Maps a virtual IP and the default route's interface to the gateway that replaces that route.
 pub(super) const UPLINK_GATEWAYS: &str = "uplink-gateways";
+/// The same for the gateway's own interface, if a routing rule selects it for packets from the virtual IP.
+pub(super) const SOURCE_GATEWAYS: &str = "source-gateways";
 /// Maps a virtual IP to the interface of that gateway.
 pub(super) const UPLINKS: &str = "uplinks";
 /// Maps an egress IP and a block of 256 ports to another node.
@@ -148,6 +152,7 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(DEFAULT_HOPS, &[ip, CLASSID], &[]),
         by_flow(HOPS, &[CLASSID]).dynamic(MAX_FLOWS, HOP_TIMEOUT),
         SetSpec::new(UPLINK_GATEWAYS, &[ip, IFINDEX], &[ip]),
+        SetSpec::new(SOURCE_GATEWAYS, &[ip, IFINDEX], &[ip]),
         SetSpec::new(UPLINKS, &[ip], &[IFINDEX]),
         SetSpec::new(PORT_BLOCKS, &[ip, PORT], &[CLASSID]),
         SetSpec::new(EGRESS_IPS, &[ip], &[]),
@@ -310,6 +315,9 @@ fn return_path_elements(
                 element(UPLINK_GATEWAYS, &[&key, &link.to_ne_bytes()], &octets(gateway))
             };
             all.extend(default_links.iter().map(replace));
+            if source_routed_interface(context, address, ip.pool).is_some() {
+                all.push(Element { set: SOURCE_GATEWAYS, ..replace(&link) });
+            }
         }
     }
     all

@@ -47,6 +47,8 @@ pub(crate) struct DefaultRoute {
     pub links: Vec<u32>,
     /// `None` for a multipath route or a point-to-point link.
     pub gateway: Option<IpAddr>,
+    /// The source prefixes for which a routing rule selects this route's table.
+    pub sources: Vec<IpNet>,
 }
 
 impl HostView {

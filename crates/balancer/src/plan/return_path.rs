@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use weft_layer2::Interface;
 use weft_proto::Family;
 
 use super::Context;
@@ -43,6 +44,18 @@ pub(crate) fn select_uplink(context: Context<'_>, address: IpAddr, pool: &Pool) 
         Some(gateway) => Uplink::Gateway { link: interface.index, gateway },
         None => Uplink::MissingGateway(interface.name.clone()),
     }
+}
+
+/// Returns the interface of an address's gateway, if a routing rule also sends the packets from the address there.
+pub(crate) fn source_routed_interface<'a>(
+    context: Context<'a>,
+    address: IpAddr,
+    pool: &Pool,
+) -> Option<&'a Interface> {
+    let Uplink::Gateway { link, .. } = select_uplink(context, address, pool) else { return None };
+    let routes = context.host.default_routes.iter().filter(|route| route.links == [link]);
+    routes.flat_map(|route| &route.sources).find(|source| source.contains(&address))?;
+    context.lan.report.interfaces.iter().find(|interface| interface.index == link)
 }
 
 pub(crate) fn own_capabilities(context: Context<'_>) -> Capabilities {

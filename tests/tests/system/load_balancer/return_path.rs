@@ -251,6 +251,24 @@ fn a_missing_gateway_is_reported_until_the_pool_names_one() -> Result {
     .map(drop)
 }
 
+#[test]
+fn a_source_routing_rule_applies_to_the_pods_of_all_nodes() -> Result {
+    let lab = Lab::start(&[])?;
+    let distant = Surroundings::build(&lab.cluster, &[Environment::TwoNics])?.distant_host;
+    for node in lab.cluster.nodes() {
+        node.exec(&["ip", "-4", "rule", "add", "from", "172.31.117.192/26", "lookup", "100"])?;
+        node.exec(&["ip", "-6", "rule", "add", "from", "fd00:99::200/120", "lookup", "100"])?;
+    }
+    let _servers = (EchoServer::start(&distant, "distant")?, egress::configure(&lab, EGRESS_IP)?);
+    lab.create_service()?;
+    lab.wait_direct(VIP)?;
+    wait_served(&distant, "abc", DISTANT_IP)?;
+    for pod in &lab.pods {
+        egress::wait_source_at(&pod.netns(), echo_addresses(DISTANT_IP)?, EGRESS_IP)?;
+    }
+    Ok(())
+}
+
 /// metallb#610
 #[test]
 fn a_pool_works_on_an_interface_without_an_address() -> Result {
