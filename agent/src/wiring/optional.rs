@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use weft_balancer::{Balancer, BalancerInputs};
+use weft_dataplane::virtual_ip_probes::VirtualIpProbes;
 use weft_diagnose::canary::{Canary, CanaryInputs};
 use weft_kube::services::ServiceCatalog;
 use weft_mesh::net::PeerNet;
@@ -65,7 +66,7 @@ impl Wiring {
         Names::start(inputs, &mut self.tasks)
     }
 
-    fn start_canary(&mut self, overlay: &Overlay) -> Arc<Canary> {
+    fn start_canary(&mut self, overlay: &Overlay, virtual_ips: VirtualIpProbes) -> Arc<Canary> {
         let inputs = CanaryInputs {
             config: self.config.clone(),
             mesh: self.mesh.clone(),
@@ -74,6 +75,7 @@ impl Wiring {
             dataplane: self.dataplane.clone(),
             monitor: overlay.monitor.clone(),
             kube: self.kube(),
+            virtual_ips,
             is_migrating: self.previous_cni.is_some(),
         };
         Canary::start(inputs, &mut self.tasks)
@@ -117,6 +119,7 @@ impl Wiring {
         let catalog = ServiceCatalog::default();
         let services = ServiceProxy::start(inputs, &catalog, &mut self.tasks)?;
 
+        let probes = VirtualIpProbes::default();
         let inputs = BalancerInputs {
             config: self.config.clone(),
             kubernetes: self.kube_and_events(),
@@ -128,6 +131,7 @@ impl Wiring {
             protected: protected.subscribe(),
             liveness: self.liveness.clone(),
             ip_blocks: self.policy.as_ref().map(EngineHandle::watch_ip_blocks),
+            probes: probes.clone(),
             report_leftovers: Box::new({
                 let conditions = self.conditions.clone();
                 move |condition| conditions.set(Reason::LoadBalancerOff, condition)
@@ -150,7 +154,7 @@ impl Wiring {
             balancer,
             multicast,
             names: self.start_names(),
-            canary: self.start_canary(overlay),
+            canary: self.start_canary(overlay, probes),
         })
     }
 }

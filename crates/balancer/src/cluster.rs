@@ -56,6 +56,8 @@ pub(crate) struct ClusterView {
     pub pod_cidrs: Vec<IpNet>,
     /// This node's parts of the pod CIDRs.
     pub blocks: Vec<IpNet>,
+    /// The addresses of this node's canary.
+    pub canary: Vec<IpAddr>,
     pub is_leader: bool,
     /// The MTU of the tunnel.
     pub mtu: u32,
@@ -90,6 +92,7 @@ pub(crate) struct ClusterObserver {
     pub liveness: Liveness,
     pub protected: watch::Receiver<Arc<Protected>>,
     pub ip_blocks: Option<watch::Receiver<IpBlockPolicies>>,
+    pub canary: watch::Receiver<Vec<IpAddr>>,
     /// Whether each member is alive, and since when.
     pub transitions: BTreeMap<NodeId, (bool, Instant)>,
     /// Each member's last capabilities, so that a restart of its agent does not change the view.
@@ -163,6 +166,7 @@ impl ClusterObserver {
             failed,
             pod_cidrs: ledger.ranges().to_vec(),
             blocks: ledger.blocks_of(self.mesh.me()).map(|it| it.prefix).collect(),
+            canary: self.canary.borrow().clone(),
             is_leader: self.consensus.is_leader(),
             mtu: self.dataplane.mtu(),
             protected: self.protected.borrow().clone(),

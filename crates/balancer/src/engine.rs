@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use weft_bgp::Speaker;
 use weft_config::Config;
+use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_host::{aligned_timer, lock};
 use weft_layer2::{NodeKey, Report, Request};
 use weft_netlink::socket::NetlinkError;
@@ -49,6 +50,7 @@ pub(crate) struct Outputs {
     pub writes: watch::Sender<Writes>,
     /// `None` until the engine has written its rules.
     pub capabilities: watch::Sender<Option<Capabilities>>,
+    pub canary_paths: watch::Sender<Vec<VirtualIpPath>>,
     pub offer: watch::Sender<Option<RouteOffer>>,
     /// The keys of the BGP passwords that are needed.
     pub password_keys: watch::Sender<Vec<String>>,
@@ -165,6 +167,7 @@ impl Engine {
         let results = [write_table(ipv4, for_ipv4), write_table(ipv6, for_ipv6)];
         let Announcements {
             capabilities,
+            canary_paths,
             working_families,
             elections,
             sessions,
@@ -179,6 +182,7 @@ impl Engine {
         *lock(&outputs.status) = status;
         outputs.speaker.configure(sessions);
         send_if_changed(&outputs.capabilities, capabilities);
+        send_if_changed(&outputs.canary_paths, canary_paths);
         send_if_changed(&outputs.offer, Some(offer));
         send_if_changed(&outputs.writes, writes);
         send_if_changed(&outputs.password_keys, self.core.password_keys());

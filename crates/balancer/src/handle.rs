@@ -15,6 +15,7 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
+use weft_dataplane::virtual_ip_probes::VirtualIpProbes;
 use weft_host::pending_tasks::PendingTasks;
 use weft_host::{aligned_timer, lock};
 use weft_kube::Kube;
@@ -88,6 +89,8 @@ pub struct BalancerInputs {
     pub protected: watch::Receiver<Arc<Protected>>,
     /// The policies that filter clients by address, if network policy is on.
     pub ip_blocks: Option<watch::Receiver<IpBlockPolicies>>,
+    /// The state that is shared with the canary.
+    pub probes: VirtualIpProbes,
     /// Receives the condition about objects that have no effect while the load balancer is off.
     pub report_leftovers: ReportLeftovers,
 }
@@ -118,6 +121,7 @@ impl Balancer {
             liveness,
             protected,
             ip_blocks,
+            probes,
             report_leftovers,
         } = inputs;
         let Some((kube, events)) = kubernetes else {
@@ -146,6 +150,7 @@ impl Balancer {
             liveness,
             protected,
             ip_blocks,
+            canary: probes.canary_addresses.subscribe(),
             transitions: BTreeMap::new(),
             capabilities: BTreeMap::new(),
         };
@@ -163,6 +168,7 @@ impl Balancer {
             probed_nodes: Mutex::default(),
             writes: watch::Sender::default(),
             capabilities: watch::Sender::default(),
+            canary_paths: probes.paths,
             offer: watch::Sender::default(),
             password_keys: watch::Sender::default(),
             speaker: Speaker::new(tokio::runtime::Handle::current()),

@@ -443,7 +443,7 @@ pub const VARS: &[Var] = &[
         DATA_PLANE,
         "CANARY_SKIP",
         "",
-        "all, or a list of local, to-node, from-node, service, egress and default-route",
+        "all, or a list of local, to-node, from-node, service, egress, default-route and virtual-ip",
     )
     .words(&["off", "all"])
     .example("egress/udp,service")

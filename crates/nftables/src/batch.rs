@@ -198,10 +198,22 @@ pub fn for_each_element(
     socket: &mut NetlinkSocket,
     table: &str,
     set: &str,
+    each: impl FnMut(&[u8]),
+) -> Result<(), NetlinkError> {
+    for_each_element_in_family(socket, NFPROTO_INET, table, set, each)
+}
+
+/// Like [`for_each_element`], for a table of this `NFPROTO_*` family.
+pub fn for_each_element_in_family(
+    socket: &mut NetlinkSocket,
+    family: u8,
+    table: &str,
+    set: &str,
     mut each: impl FnMut(&[u8]),
 ) -> Result<(), NetlinkError> {
     let ask = |w: &mut Writer| {
-        write_table_query(w, table);
+        nfgen_header(w, family, 0);
+        w.attr_str(NFTA_TABLE_NAME, table);
         w.attr_str(NFTA_SET_ELEM_LIST_SET, set);
     };
     ignore_enoent(socket.dump_nft(NFT_MSG_GETSETELEM, ask, |_, payload| {

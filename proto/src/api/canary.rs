@@ -36,17 +36,20 @@ pub enum PodPath {
     Egress,
     /// Along the default route, as far as the postrouting hook.
     DefaultRoute,
+    /// From an external client, through a LoadBalancer IP or an egress IP, to a pod on another node.
+    VirtualIp,
 }
 
 impl PodPath {
     /// All paths.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Local,
         Self::ToNode,
         Self::FromNode,
         Self::Service,
         Self::Egress,
         Self::DefaultRoute,
+        Self::VirtualIp,
     ];
 
     /// Returns the name in JSON, in metrics and in `CANARY_SKIP`.
@@ -58,6 +61,7 @@ impl PodPath {
             Self::Service => "service",
             Self::Egress => "egress",
             Self::DefaultRoute => "default-route",
+            Self::VirtualIp => "virtual-ip",
         }
     }
 }
@@ -109,6 +113,7 @@ impl CanaryCheck {
             PodPath::Service => "to the API server's Service".to_owned(),
             PodPath::Egress => "out through SNAT".to_owned(),
             PodPath::DefaultRoute => "along the default route".to_owned(),
+            PodPath::VirtualIp => format!("through a virtual IP to pods on {peer}"),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_bgp::{PeerConfig, Routes};
 use weft_dataplane::EgressGuard;
+use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_layer2::Request;
 use weft_nftables::set::Element;
 use weft_proto::Family;
@@ -117,6 +118,7 @@ pub(super) fn plan_routing(
 pub(crate) struct Announcements {
     /// `None` while the rules of the previous run stay.
     pub capabilities: Option<Capabilities>,
+    pub canary_paths: Vec<VirtualIpPath>,
     /// The IP families whose table this run has written.
     pub working_families: Vec<Family>,
     pub elections: BTreeMap<IpAddr, Request>,

@@ -36,6 +36,7 @@ use crate::guard::has_guard_inputs;
 use crate::nft::PreviousRules;
 use crate::plan::Context;
 use crate::plan::addresses::{collect_virtual_ips, layer2_requests};
+use crate::plan::canary::plan_path;
 use crate::plan::drain::{offer_routes, preference};
 use crate::plan::egress::{Attachment, EgressPlan, plan_egress};
 use crate::plan::frontends::{BackendChange, ServiceAddress, diff_backends, plan_service};
@@ -316,7 +317,7 @@ impl Core {
             let all = Family::ALL.into_iter().zip(results);
             all.filter(move |(_, result)| result.is_ok() == is_ok).map(|(family, _)| family)
         };
-        let working_families =
+        let working_families: Vec<_> =
             families_where(true).filter(|_| self.previous_rules.is_none()).collect();
         // A single error is usually a concurrent change, which the next attempt repairs.
         let failed_families =
@@ -355,11 +356,16 @@ impl Core {
         log_changes(&self.addresses, &status.addresses);
         self.addresses.clone_from(&status.addresses);
         let capabilities = self.previous_rules.is_none().then(|| own_capabilities(context));
+        let canaries =
+            context.cluster.canary.iter().filter(|it| working_families.contains(&Family::of(**it)));
+        let canary_paths =
+            canaries.filter_map(|canary| plan_path(context, &virtual_ips, *canary)).collect();
         let in_use = BTreeSet::from_iter(virtual_ips.into_keys());
         self.inputs.lan.claimed.retain(|address| in_use.contains(address));
         self.inputs.history.retain_addresses(&in_use);
         Announcements {
             capabilities,
+            canary_paths,
             working_families,
             elections,
             sessions,

@@ -1,6 +1,7 @@
 //! The nftables tables `ip weft-lb` and `ip6 weft-lb`. The `inet` family lacks the `dup` expression.
 
 mod builder;
+mod canary_rules;
 mod egress_rules;
 mod previous;
 mod return_rules;

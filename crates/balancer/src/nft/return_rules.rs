@@ -160,6 +160,7 @@ impl RuleBuilder<'_> {
         // would fail the socket's send.
         let from_pod = self.load_frontend(rule().iif_group(POD_GROUP), Headers::Reply);
         let reply = [
+            self.canary_reply().goto("canary-reply"),
             // The tunnel's own route lookup must not see the mark.
             rule().oif_prefix(VXLAN).clear_mark_bits(EGRESS_ROUTE_MASK),
             self.restore_client(rule().in_direction(true).l4proto(IPPROTO_UDP)),

@@ -30,7 +30,7 @@ use weft_nftables::expr::{REG, Rule};
 use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::{FORWARDED_MARK, RELAY_MARK, RELAYED_MARK};
 use weft_proto::Family;
-use weft_proto::names::{POD_GROUP, VXLAN};
+use weft_proto::names::{CANARY_VETH, POD_GROUP, VXLAN};
 
 use super::builder::{
     Headers, ICMP_ID_OFFSET, RuleBuilder, RuleInputs, accept, discard, leave, rule,
@@ -83,6 +83,7 @@ impl RuleBuilder<'_> {
             self.orphan_chain(),
         ]);
         chains.extend(self.marking_chains());
+        chains.extend(self.canary_chains());
         chains.extend(self.new_connection_chains());
         chains.extend(self.search_chains(Headers::Outer));
         let fragment = self.family.is_ipv6().then_some(Headers::QuotedFragment);
@@ -108,7 +109,13 @@ impl RuleBuilder<'_> {
             rule().set_mark(FORWARDED_MARK),
         ];
         [
-            ChainSpec::at(Stage::BalancerRelayed, [rule().iif_prefix(VXLAN).goto("from-tunnel")]),
+            ChainSpec::at(
+                Stage::BalancerRelayed,
+                [
+                    rule().iif_prefix(VXLAN).goto("from-tunnel"),
+                    self.canary_request(CANARY_VETH).goto("canary-send"),
+                ],
+            ),
             ChainSpec::new("from-tunnel", from_tunnel),
             ChainSpec::new("set-mark", mark),
         ]
@@ -120,6 +127,7 @@ impl RuleBuilder<'_> {
             // The service proxy handles clients on this node.
             accept(rule().iif_group(POD_GROUP)),
             accept(rule().iif("lo")),
+            self.canary_request(VXLAN).goto("canary-receive"),
             self.clamp_mss(inputs),
             frontend_in(SYMMETRIC).jump("record-hop"),
             accept(rule().has_ct_status(IPS_NAT_MASK)),
@@ -330,13 +338,14 @@ impl RuleBuilder<'_> {
     }
 
     fn nat_chains(&self, overlay: &[IpAddr]) -> [ChainSpec; 6] {
-        let dnat = |bucket| {
-            self.lookup(bucket, ENDPOINTS).dnat(self.family, REG, REG + self.address_registers())
-        };
+        let dnat_to =
+            |endpoint: Rule| endpoint.dnat(self.family, REG, REG + self.address_registers());
+        let dnat = |bucket| dnat_to(self.lookup(bucket, ENDPOINTS));
         let by_client =
             ENDPOINT_BUCKETS.map(|range| dnat(self.load_client_bucket(&range, ENDPOINT_HASH_SEED)));
         let mut translate = vec![
             accept(rule().iif_group(POD_GROUP)),
+            dnat_to(self.load_canary()),
             accept(self.is_frontend_in(rule().not_iif_prefix(VXLAN), PROXIED)),
             self.is_frontend_in(rule(), AFFINITY).goto("translate-by-client"),
         ];

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weft_dataplane::SINK_SET;
 use weft_layer2::NodeKey;
 use weft_netlink::codec::{ifname, octets};
 use weft_nftables::layout::signals::NODE_NUMBER_MASK;
 use weft_nftables::set::{Element, SetSpec};
 use weft_nftables::types::{CLASSID, ETHER, IFINDEX, IFNAME, IPV4, IPV6, MARK, PORT, PROTO};
 use weft_proto::Family;
+use weft_proto::names::PROBE_PORT;
 
 use crate::plan::Context;
 use crate::plan::addresses::VirtualIps;
@@ -95,6 +97,8 @@ pub(super) const EGRESS_LINKS: &str = "egress-links";
 pub(super) const POD_CLASSES: &str = "pod-classes";
 /// The nodes' underlay addresses.
 pub(super) const NODES: &str = "nodes";
+/// Maps the port of the canary's probes to this node's canary.
+pub(super) const CANARY: &str = "canary";
 
 pub(super) const FLOW_TIMEOUT: Duration = Duration::from_secs(180);
 pub(super) const UNPROVEN_HOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -111,6 +115,8 @@ const MAX_FLOWS: u32 = 262_144;
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(40);
 const MAX_ORPHANS: u32 = 65_536;
+const SINK_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_SINK_PORTS: u32 = 4096;
 
 pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
     let ip = if family.is_ipv6() { IPV6 } else { IPV4 };
@@ -159,6 +165,8 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(EGRESS_LINKS, &[ip, IFINDEX], &[]),
         SetSpec::new(POD_CLASSES, &[IFNAME], &[CLASSID]),
         SetSpec::new(NODES, &[ip], &[]),
+        SetSpec::new(CANARY, &[PORT], &[ip, PORT]),
+        SetSpec::new(SINK_SET, &[PORT], &[]).dynamic(MAX_SINK_PORTS, SINK_TIMEOUT),
     ]
 }
 
@@ -249,6 +257,10 @@ pub(crate) fn shared_elements(
             key: encode_node(NodeKey::of(name)).into(),
             value: octets(it),
         }));
+    }
+    for canary in context.cluster.canary.iter().copied().filter(in_family) {
+        let endpoint = [&octets(canary)[..], &encode_port(PROBE_PORT)].concat();
+        all.push(element(CANARY, &[&PROBE_PORT.to_be_bytes()], &endpoint));
     }
     all.extend(node_state_elements(family, context));
     all.extend(return_path_elements(family, context, virtual_ips));

@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod buckets;
+pub(crate) mod canary;
 pub(crate) mod drain;
 pub(crate) mod egress;
 mod fallback;

@@ -6,18 +6,19 @@ use std::time::Duration;
 use weft_netlink::codec::{attr, be16};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{IPPROTO_TCP, NF_DROP, NFTA_DATA_VALUE, NFTA_SET_ELEM_KEY};
-use weft_nftables::batch::for_each_element;
+use weft_nftables::batch::for_each_element_in_family;
 use weft_nftables::expr::{REG, Rule};
 use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::PROBE_PRIORITY;
-use weft_nftables::layout::tables::NFT_TABLE;
+use weft_nftables::table::TableId;
 use weft_nftables::types::PORT;
 use weft_proto::Family;
 use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS, CANARY_VETH, PROBE_PORT};
 
 use super::spec::{AddRule, DynamicSets, set};
 
-const SINK_SET: &str = "canary_sink";
+/// The set with the ports of the probes that have reached a sink. The load balancer's tables have one too.
+pub const SINK_SET: &str = "canary_sink";
 const HTTPS_PORT: u16 = 443;
 
 /// The source ports of the probes that have recently reached the sink.
@@ -40,10 +41,10 @@ pub fn sink_address(family: Family) -> SocketAddr {
     SocketAddr::new(address, HTTPS_PORT)
 }
 
-/// Returns the source ports of the probes that have reached the sink within the last two seconds.
-pub fn read_sink(netfilter: &mut NetlinkSocket) -> Result<Vec<u16>, NetlinkError> {
+/// Returns the source ports of the probes that have reached a table's sink within the last two seconds.
+pub fn read_sink(netfilter: &mut NetlinkSocket, table: TableId) -> Result<Vec<u16>, NetlinkError> {
     let mut ports = Vec::new();
-    for_each_element(netfilter, NFT_TABLE, SINK_SET, |element| {
+    for_each_element_in_family(netfilter, table.family, table.name, SINK_SET, |element| {
         let key = attr(element, NFTA_SET_ELEM_KEY).and_then(|key| attr(key, NFTA_DATA_VALUE));
         ports.extend(key.and_then(be16));
     })?;

@@ -15,6 +15,7 @@ use weft_netlink::conntrack::Tuple;
 use weft_netlink::packet_socket::PacketSender;
 use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS};
 
+use super::packet::{Probe, is_external_client};
 use super::socket::CanarySocket;
 
 /// Number of addresses whose conntrack entries are still recognized as the canary's.
@@ -27,6 +28,12 @@ pub(super) struct Wiring {
     pub addresses: Vec<IpAddr>,
 }
 
+impl Wiring {
+    pub(super) fn is_sender_of(&self, probe: Probe) -> bool {
+        probe.backend.is_some() || self.addresses.contains(&probe.from)
+    }
+}
+
 /// The addresses that the canary has used most recently. Clones share them, because the canary may move
 /// during a conntrack dump.
 #[derive(Debug, Clone, Default)]
@@ -36,7 +43,8 @@ impl RecentAddresses {
     /// Returns true if a connection with this original tuple is from or to the canary.
     pub(crate) fn is_probe(&self, Tuple { source, destination, .. }: &Tuple) -> bool {
         [CANARY_PORTS, CANARY_RETRY_PORTS].iter().any(|ports| ports.contains(&source.port()))
-            && lock(&self.0).iter().any(|it| [source.ip(), destination.ip()].contains(it))
+            && (is_external_client(source.ip())
+                || lock(&self.0).iter().any(|it| [source.ip(), destination.ip()].contains(it)))
     }
 
     fn add(&self, addresses: &[IpAddr]) {
@@ -53,12 +61,18 @@ pub(super) struct Endpoint {
     wiring: watch::Sender<Option<Wiring>>,
     kernel_lock: Mutex<()>,
     recent: RecentAddresses,
+    published: watch::Sender<Vec<IpAddr>>,
 }
 
 impl Endpoint {
-    pub(super) fn new(ipam: Arc<IpamService>, consensus: ConsensusHandle) -> Arc<Self> {
+    /// `published` gets the canary's current addresses.
+    pub(super) fn new(
+        ipam: Arc<IpamService>,
+        consensus: ConsensusHandle,
+        published: watch::Sender<Vec<IpAddr>>,
+    ) -> Arc<Self> {
         let (wiring, kernel_lock, recent) = Default::default();
-        Arc::new(Self { ipam, consensus, wiring, kernel_lock, recent })
+        Arc::new(Self { ipam, consensus, wiring, kernel_lock, recent, published })
     }
 
     /// Returns true once the veth pair has been set up.
@@ -108,6 +122,7 @@ impl Endpoint {
             None => Arc::new(CanarySocket::open(link).map_err(no_socket)?),
         };
         self.recent.add(&addresses);
+        self.published.send_replace(addresses.clone());
         let wiring = Wiring { socket, addresses };
         self.wiring.send_replace(Some(wiring.clone()));
         Ok(wiring)

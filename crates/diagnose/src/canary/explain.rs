@@ -1,11 +1,11 @@
 //! Tells from the nftables trace events of a probe where a node loses it. Performs no I/O.
 
 use serde::{Deserialize, Serialize};
-use weft_nftables::layout::Stage;
+use weft_nftables::layout::{Stage, tables};
 use weft_nftables::render::is_weft_table;
 use weft_proto::api::canary::LossLocation;
 
-use super::packet::{Probe, is_sink};
+use super::packet::{Probe, is_external_client, is_sink};
 use crate::nftrace::Event;
 
 /// How much a trace on one node says about a loss, from least to most.
@@ -65,7 +65,8 @@ impl Explainer<'_> {
     pub(super) fn explain(&mut self, packets: &[Vec<Event>]) -> Finding {
         // Retries take the same path, so examine only the packets before the second request.
         let starts_flow = |events: &&Vec<Event>| {
-            let entry = |events: &[Event]| events.first().map(|it| (it.addresses, it.port));
+            let entry =
+                |events: &[Event]| events.first().map(|it| (it.addresses, it.port, it.iif.clone()));
             entry(events) == packets.first().and_then(|first| entry(first))
         };
         let flow_len = 1 + packets.iter().skip(1).take_while(|it| !starts_flow(it)).count();
@@ -131,15 +132,30 @@ impl Explainer<'_> {
         if let Some(at) =
             events.iter().position(is_translated).filter(|_| is_request && !self.is_service)
             && let Some(rule) = events[..at].last().filter(|event| event.rule.is_some())
+            && !self.is_forwarded_by(rule)
         {
             return Some(
                 self.blame(rule, &format!("redirects it to {}", events[at].destination()?)),
             );
         }
         if let Some(rule) = events.iter().find(|it| ["drop", "stolen"].contains(&it.verdict)) {
+            if self.is_forwarded_by(rule) {
+                let node = self.node;
+                return Some(Finding::new(
+                    Evidence::Forwarded,
+                    format!("on {node}, {subject} was last seen {}", describe_place(rule)),
+                    format!("look at `agent status load-balancer; ip rule; ip route` on {node}"),
+                ));
+            }
             return Some(self.blame(rule, &format!("drops {subject}")));
         }
         self.explain_route(events, subject)
+    }
+
+    /// Returns true for the load balancer's handling of a probe to a virtual IP. It applies DNAT, and drops
+    /// each packet that it has copied.
+    fn is_forwarded_by(&self, event: &Event) -> bool {
+        is_external_client(self.probe.from) && event.table.ends_with(tables::BALANCER)
     }
 
     /// Explains a packet that no nftables rule has dropped or redirected.
@@ -228,8 +244,13 @@ impl Explainer<'_> {
             )
         } else {
             let list = event.list_command();
+            let traffic = if is_external_client(self.probe.from) {
+                format!("the traffic of {}", self.probe.to.ip())
+            } else {
+                "pod traffic".to_owned()
+            };
             format!(
-                "let pod traffic pass that chain, as docs/ports.md describes. On {node}, {list} shows its rules"
+                "let {traffic} pass that chain, as docs/ports.md describes. On {node}, {list} shows its rules"
             )
         };
         Finding::new(Evidence::Rule, message, hint)

@@ -29,6 +29,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
+use weft_dataplane::virtual_ip_probes::VirtualIpProbes;
 use weft_dataplane::{DataplaneHandle, canary_link};
 use weft_host::lock;
 use weft_host::pending_tasks::PendingTasks;
@@ -79,6 +80,8 @@ pub struct CanaryInputs {
     pub monitor: Arc<OverlayMonitor>,
     /// The client for the API server, if this node is in Kubernetes.
     pub kube: Option<Kube>,
+    /// The state that is shared with the load balancer.
+    pub virtual_ips: VirtualIpProbes,
     /// Whether a previous CNI plugin remains, which may use addresses that weft considers free.
     pub is_migrating: bool,
 }
@@ -97,8 +100,17 @@ fn idle_status(reason: impl Into<String>) -> CanaryStatus {
 impl Canary {
     /// Starts the canary. If it is off, removes what an earlier run has left.
     pub fn start(inputs: CanaryInputs, tasks: &mut PendingTasks) -> Arc<Self> {
-        let CanaryInputs { config, mesh, consensus, ipam, dataplane, monitor, kube, is_migrating } =
-            inputs;
+        let CanaryInputs {
+            config,
+            mesh,
+            consensus,
+            ipam,
+            dataplane,
+            monitor,
+            kube,
+            virtual_ips,
+            is_migrating,
+        } = inputs;
         if is_migrating || config.canary_skip.is_all() {
             if let Err(error) = canary_link::remove() {
                 tracing::warn!(%error, "cannot remove the canary's veth pair");
@@ -108,12 +120,19 @@ impl Canary {
             prober::serve(&mesh, Weak::new());
             return Arc::new(Self { rounds: None, status: idle_status(reason).into() });
         }
-        let endpoint = Endpoint::new(ipam.clone(), consensus.clone());
+        let endpoint = Endpoint::new(ipam.clone(), consensus.clone(), virtual_ips.canary_addresses);
         tasks.add(endpoint.clone().follow_addresses());
         tasks.add(endpoint.clone().serve());
         let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
-        let prober =
-            Arc::new(Prober { config, mesh, consensus, endpoint, taps: Taps::default(), permits });
+        let prober = Arc::new(Prober {
+            config,
+            mesh,
+            consensus,
+            endpoint,
+            taps: Taps::default(),
+            permits,
+            virtual_ips: virtual_ips.paths.subscribe(),
+        });
         prober::serve(&prober.mesh, Arc::downgrade(&prober));
         let rounds = Rounds { prober, dataplane, monitor, kube, api_check: Mutex::default() };
         let canary =
@@ -161,6 +180,7 @@ impl Canary {
         let (mut host_changes, mut views) = (rounds.dataplane.watch_host(), mesh.watch());
         let (mut verdicts, mut backoff) = (Verdicts::default(), INITIAL_INTERVAL);
         let mut peers = RecentPeers::default();
+        let mut virtual_ips = rounds.prober.virtual_ips.clone();
         loop {
             if host_changes.borrow_and_update().has_changed() {
                 verdicts.record_host_change(Instant::now());
@@ -194,6 +214,7 @@ impl Canary {
                 }
                 Ok(()) = host_changes.changed() => verdicts.record_host_change(Instant::now()),
                 Some(()) = peers_change => backoff = INITIAL_INTERVAL,
+                Ok(()) = virtual_ips.changed() => backoff = INITIAL_INTERVAL,
             }
             let earliest = started + MIN_TRIGGER_INTERVAL.min(backoff);
             sleep_until(earliest.max(Instant::now() + MIN_PAUSE).into()).await;

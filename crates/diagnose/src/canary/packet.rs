@@ -11,8 +11,11 @@ use weft_dataplane::canary_link::{CANARY_MAC, GATEWAY_MAC};
 use weft_dataplane::sink_address;
 use weft_netlink::codec::be32;
 use weft_netlink::ip_frame::{DEFAULT_HOP_LIMIT, IpPacket};
+use weft_netlink::route::Mac;
 use weft_netlink::tcp_segment::{ACK, RST, SYN, Segment};
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_nftables::layout::tables::{BALANCER, NFT_TABLE};
+use weft_nftables::table::TableId;
 use weft_proto::Family;
 use weft_proto::api::canary::Transport;
 use weft_proto::names::PROBE_PORT;
@@ -34,6 +37,11 @@ pub(super) fn is_sink(to: SocketAddr) -> bool {
     to == sink_address(Family::of(to.ip()))
 }
 
+/// Returns true for the source address of the probes through a virtual IP.
+pub(super) fn is_external_client(address: IpAddr) -> bool {
+    address == sink_address(Family::of(address)).ip()
+}
+
 /// A connection attempt from a canary, without its source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Probe {
@@ -43,9 +51,20 @@ pub(super) struct Probe {
     /// Whether a reply counts only after SNAT. Unlike an external host, a node can also reply to a pod address.
     #[serde(skip)]
     pub needs_snat: bool,
+    /// The VXLAN MAC of the node to which this node's load balancer must forward the probe.
+    #[serde(skip)]
+    pub backend: Option<Mac>,
 }
 
 impl Probe {
+    /// Returns the table whose rules record and drop the probe or its reply, if the canary gets no reply.
+    pub(super) fn sink(self) -> Option<TableId> {
+        match self.backend {
+            Some(_) => Some(TableId::ip(Family::of(self.from), BALANCER)),
+            None => is_sink(self.to).then_some(TableId::inet(NFT_TABLE)),
+        }
+    }
+
     pub(super) fn protocol_number(self) -> u8 {
         if self.protocol == Transport::Tcp { IPPROTO_TCP } else { IPPROTO_UDP }
     }
@@ -103,13 +122,17 @@ impl Packet {
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
+        self.encode_from(CANARY_MAC)
+    }
+
+    pub(super) fn encode_from(self, source: Mac) -> Vec<u8> {
         let Self { from, to, token, .. } = self;
         if self.protocol == Transport::Udp {
             let payload = self.udp_payload();
             let len = (UDP_HEADER_LEN + payload.len()) as u16;
             let after_ports = &[&len.to_be_bytes()[..], &[0, 0], &payload].concat();
             return IpPacket { from, to, protocol: IPPROTO_UDP, after_ports }
-                .encode(CANARY_MAC, GATEWAY_MAC);
+                .encode(source, GATEWAY_MAC);
         }
         let (sequence, acknowledgment, flags) = match self.kind {
             Kind::Request => (token, 0, SYN),
@@ -118,7 +141,7 @@ impl Packet {
         };
         let hop_limit = if is_sink(to) { SINK_HOP_LIMIT } else { DEFAULT_HOP_LIMIT };
         let segment = Segment { from, to, sequence, acknowledgment, flags };
-        segment.encode_with_hop_limit(CANARY_MAC, GATEWAY_MAC, hop_limit)
+        segment.encode_with_hop_limit(source, GATEWAY_MAC, hop_limit)
     }
 
     /// Decodes a request or a reply. A TCP reset is neither, because firewalls send resets too.
@@ -156,7 +179,7 @@ mod tests {
         ) {
             let to: SocketAddr = if is_ipv4 { "192.0.2.1:6783" } else { "[fd00::1]:6785" }.parse().unwrap();
             let protocol = if is_tcp { Transport::Tcp } else { Transport::Udp };
-            let probe = Probe { from: to.ip(), to, protocol, needs_snat: false };
+            let probe = Probe { from: to.ip(), to, protocol, needs_snat: false, backend: None };
             let request = probe.request(61_000, token);
             for packet in [request, request.response(Kind::Reply)] {
                 let mut frame = packet.encode();

@@ -64,7 +64,7 @@ mod tests {
     fn a_silent_peer_is_probed_only_after_a_change_to_the_host() {
         let peer = Peer {
             record: Arc::new(NodeRecord::default()),
-            canary: Description { addresses: Vec::new(), tcp_port: None },
+            canary: Description::default(),
             is_silent: false,
         };
         let start = Instant::now();

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use weft_config::Config;
 use weft_dataplane::sink_address;
+use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_proto::Family;
 use weft_proto::api::canary::{CanaryCheck, PodPath, Transport};
 use weft_proto::id::NodeId;
-use weft_proto::names::PROBE_PORT;
+use weft_proto::names::{PROBE_PORT, vxlan_mac};
 use weft_proto::wire::v1::NodeRecord;
 
 use super::packet::Probe;
@@ -26,6 +27,19 @@ pub(super) struct Peer {
     pub is_silent: bool,
 }
 
+impl Peer {
+    fn vxlan_mac(&self) -> [u8; 6] {
+        vxlan_mac(&self.record.node.0)
+    }
+
+    /// Returns the virtual IP through which this peer's canary can be reached.
+    fn virtual_ip(&self, paths: &[VirtualIpPath], family: Family) -> Option<IpAddr> {
+        let path = paths.iter().find(|path| Family::of(path.canary) == family)?;
+        let answers = !self.is_silent && self.canary.virtual_ip_families.contains(&family);
+        path.address.filter(|_| answers && path.peers.contains(&self.vxlan_mac()))
+    }
+}
+
 /// What a plan needs to know about this node.
 pub(super) struct OwnNode<'a> {
     /// The canary's addresses.
@@ -33,6 +47,7 @@ pub(super) struct OwnNode<'a> {
     pub underlay: &'a [IpAddr],
     /// The families in which the host has a default route.
     pub default_routes: &'a [Family],
+    pub virtual_ips: &'a [VirtualIpPath],
 }
 
 #[derive(Debug, Clone)]
@@ -47,7 +62,7 @@ pub(super) struct PlannedCheck {
 
 /// Returns the checks of one round.
 pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<PlannedCheck> {
-    let OwnNode { addresses, underlay, default_routes } = node;
+    let OwnNode { addresses, underlay, default_routes, virtual_ips } = node;
     let peers = &peers[..peers.len().min(MAX_PEERS)];
     let mut checks = Vec::new();
     for (own, protocol) in addresses.iter().flat_map(|own| Transport::ALL.map(|it| (*own, it))) {
@@ -58,7 +73,13 @@ pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<P
             let name = record.map(|record| record.name.clone());
             checks.push(PlannedCheck {
                 check: CanaryCheck { path, peer: name, family, protocol },
-                probe: Probe { from, to: to.into(), protocol, needs_snat: path == PodPath::Egress },
+                probe: Probe {
+                    from,
+                    to: to.into(),
+                    protocol,
+                    needs_snat: path == PodPath::Egress,
+                    backend: peer.filter(|_| path == PodPath::VirtualIp).map(Peer::vxlan_mac),
+                },
                 peer: peer
                     .filter(|peer| !peer.is_silent && path != PodPath::Egress)
                     .map(|peer| peer.record.node),
@@ -71,6 +92,14 @@ pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<P
             add(PodPath::ToNode, Some(peer), own, (theirs, PROBE_PORT));
             if !peer.is_silent {
                 add(PodPath::FromNode, Some(peer), theirs, (own, PROBE_PORT));
+            }
+            if let Some(address) = peer.virtual_ip(virtual_ips, family) {
+                add(
+                    PodPath::VirtualIp,
+                    Some(peer),
+                    sink_address(family).ip(),
+                    (address, PROBE_PORT),
+                );
             }
         }
         let is_served =
@@ -125,14 +154,24 @@ mod tests {
                 underlay: both(0, number),
                 ..NodeRecord::default()
             }),
-            canary: Description { addresses: both(32, number), tcp_port: Some(6782) },
+            canary: Description {
+                addresses: both(32, number),
+                tcp_port: Some(6782),
+                virtual_ip_families: Family::ALL.into(),
+            },
             is_silent: false,
         };
         let config = Config::parse(&MapEnv::new(settings.iter().copied()), &Flags::new()).unwrap();
+        let path = |address| VirtualIpPath {
+            canary: address,
+            address: Some(address),
+            peers: [peer(1).vxlan_mac()].into(),
+        };
         let node = OwnNode {
             addresses: &both(32, 0),
             underlay: &both(0, 0),
             default_routes: &Family::ALL,
+            virtual_ips: &Vec::from_iter(both(1, 0).into_iter().map(path)),
         };
         plan(&config, &node, &Vec::from_iter((1..=peer_count).map(peer)))
     }
@@ -140,7 +179,7 @@ mod tests {
     #[test]
     fn the_number_of_checks_does_not_grow_with_the_cluster() {
         let count = |peers| plan_for(peers, &[("KUBERNETES_SERVICE_HOST", "10.96.0.1")]).len();
-        assert_eq!([0, 1, 2, 5000].map(count), [7, 19, 27, 27]);
+        assert_eq!([0, 1, 2, 5000].map(count), [7, 23, 35, 35]);
     }
 
     #[test]

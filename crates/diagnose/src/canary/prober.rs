@@ -7,15 +7,17 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_config::Config;
+use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_overlay::query::{read_json, require_key};
+use weft_proto::Family;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
-use weft_proto::names::PROBE_PORT;
+use weft_proto::names::{PROBE_PORT, vxlan_mac};
 use weft_proto::wire::canary::{CanaryQuery, CanaryReply};
 use weft_proto::wire::v1::Failure;
 
@@ -53,11 +55,23 @@ pub(super) enum Request {
 }
 
 /// What other canaries can connect to on a node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Description {
     pub addresses: Vec<IpAddr>,
     /// The port of the metrics, if the agent serves them on the underlay.
     pub tcp_port: Option<u16>,
+    /// The families in which the canary answers the requester's probes through a virtual IP.
+    #[serde(default)]
+    pub virtual_ip_families: Vec<Family>,
+}
+
+impl Description {
+    fn answers(&self, probe: Probe) -> bool {
+        match probe.backend {
+            Some(_) => self.virtual_ip_families.contains(&Family::of(probe.from)),
+            None => self.addresses.contains(&probe.to.ip()),
+        }
+    }
 }
 
 pub(super) struct Prober {
@@ -67,6 +81,7 @@ pub(super) struct Prober {
     pub endpoint: Arc<Endpoint>,
     pub taps: Taps,
     pub permits: Semaphore,
+    pub virtual_ips: watch::Receiver<Vec<VirtualIpPath>>,
 }
 
 impl Prober {
@@ -89,8 +104,7 @@ impl Prober {
         if attempt.wait(RETRY_INTERVAL).await {
             return Outcome::Answered;
         }
-        let has_address =
-            self.endpoint.wiring().await.is_ok_and(|it| it.addresses.contains(&probe.from));
+        let has_address = self.endpoint.wiring().await.is_ok_and(|it| it.is_sender_of(probe));
         if has_address && wiring.socket.catch_up() { outcome } else { Outcome::Inconclusive }
     }
 
@@ -113,13 +127,12 @@ impl Prober {
         probes: &[Probe],
     ) -> Vec<Outcome> {
         let description = self.describe(peer).boxed().shared();
-        let send = |probe: &Probe| {
-            let target = probe.to.ip();
+        let send = |&probe: &Probe| {
             let control = description.clone().map(move |description| match description {
-                Some(it) if it.addresses.contains(&target) => Outcome::Lost,
+                Some(it) if it.answers(probe) => Outcome::Lost,
                 _ => Outcome::Inconclusive,
             });
-            self.send(wiring, *probe, control.boxed())
+            self.send(wiring, probe, control.boxed())
         };
         join_all(Vec::from_iter(probes.iter().map(send))).await
     }
@@ -155,7 +168,7 @@ impl Prober {
         token: u32,
         peer: Option<NodeId>,
     ) -> Option<Finding> {
-        let is_sender = wiring.addresses.contains(&probe.from);
+        let is_sender = wiring.is_sender_of(probe);
         let remote =
             async { self.call::<Option<Finding>>(peer?, &Request::Trace(probe, token)).await };
         let mut traces = Box::pin(async {
@@ -179,6 +192,18 @@ impl Prober {
         Some(Some(remote?).filter(says_more).unwrap_or(local))
     }
 
+    fn virtual_ip_families(&self, wiring: &Wiring, peer: NodeId) -> Vec<Family> {
+        let is_ready = |path: &&VirtualIpPath| {
+            wiring.addresses.contains(&path.canary) && path.peers.contains(&vxlan_mac(&peer.0))
+        };
+        self.virtual_ips
+            .borrow()
+            .iter()
+            .filter(is_ready)
+            .map(|path| Family::of(path.canary))
+            .collect()
+    }
+
     fn is_owner(&self, node: NodeId, address: IpAddr) -> bool {
         self.consensus.ledger().owner_of(address).is_some_and(|block| block.owner == node)
     }
@@ -199,7 +224,8 @@ impl Prober {
                 let listener = self.config.metrics_addr.filter(|it| !it.ip().is_loopback());
                 let (addresses, tcp_port) =
                     (wiring.addresses.clone(), listener.map(|it| it.port()));
-                serde_json::to_vec(&Description { addresses, tcp_port })
+                let virtual_ip_families = self.virtual_ip_families(&wiring, peer);
+                serde_json::to_vec(&Description { addresses, tcp_port, virtual_ip_families })
             }
             Request::Send(probes)
                 if probes.len() <= MAX_PROBES_PER_REQUEST && probes.iter().all(may_send) =>

@@ -76,8 +76,10 @@ impl Rounds {
         let is_member = |peer: &Peer| self.prober.is_plausible(peer.record.node, &peer.canary);
         let peers = recent.select(responding, is_member, verdicts, asked_at);
         let families = wiring.addresses.iter().map(|address| Family::of(*address));
+        let virtual_ips = self.prober.virtual_ips.borrow().clone();
         let node = OwnNode {
             addresses: &wiring.addresses,
+            virtual_ips: &virtual_ips,
             underlay: &self.dataplane.underlay(),
             default_routes: &Vec::from_iter(families.filter(|it| has_route(sink_address(*it)))),
         };

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
+use weft_dataplane::canary_link::CANARY_MAC;
 use weft_dataplane::read_sink;
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
@@ -19,7 +20,7 @@ use weft_netlink::socket::NetlinkSocket;
 use weft_proto::api::canary::Transport;
 use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS, PROBE_PORT};
 
-use super::packet::{Kind, Packet, Probe, is_sink};
+use super::packet::{Kind, Packet, Probe};
 use crate::tap::open_netfilter;
 
 /// The socket reads one frame per this interval on average, because any pod can send to it.
@@ -82,7 +83,7 @@ impl CanarySocket {
         let (mut state, now, mut buffer) = (lock(&self.state), Instant::now(), [0; SNAPSHOT_LEN]);
         while let Some(frame) = self.socket.get_ref().receive(&mut buffer) {
             if let Some(response) = Packet::decode(frame).and_then(|packet| state.handle(packet)) {
-                self.send(response);
+                self.send(&response.encode());
             }
             if state.rate_limit.take(FRAME_INTERVAL, MAX_FRAME_BURST, now).is_err() {
                 state.flooded_at = Some(now);
@@ -93,8 +94,8 @@ impl CanarySocket {
     }
 
     /// A packet that cannot be sent counts as lost.
-    fn send(&self, packet: Packet) {
-        let _ = self.socket.get_ref().send(&packet.encode());
+    fn send(&self, frame: &[u8]) {
+        let _ = self.socket.get_ref().send(frame);
     }
 
     /// Sends the first packet of a probe.
@@ -148,13 +149,14 @@ impl Attempt<'_> {
         let count = self.socket.flow_count.fetch_add(1, Ordering::Relaxed);
         let port = ports.start() + count % (ports.end() - ports.start() + 1);
         self.ports.push(port);
-        self.socket.send(self.probe.request(port, self.token));
+        let request = self.probe.request(port, self.token);
+        self.socket.send(&request.encode_from(self.probe.backend.unwrap_or(CANARY_MAC)));
     }
 
     fn has_reached_sink(&self) -> bool {
-        is_sink(self.probe.to)
-            && read_sink(&mut lock(&self.socket.state).netfilter)
-                .is_ok_and(|ports| ports.iter().any(|port| self.ports.contains(port)))
+        let Some(table) = self.probe.sink() else { return false };
+        read_sink(&mut lock(&self.socket.state).netfilter, table)
+            .is_ok_and(|ports| ports.iter().any(|port| self.ports.contains(port)))
     }
 
     /// Opens another flow, which may take another link of a bond or another endpoint of a Service.

@@ -128,6 +128,13 @@ impl Lab {
         self.api()?.edit("services", "default", "web", |it| it["spec"][field] = value).map(drop)
     }
 
+    pub(crate) fn set_forwarding(&self, name: &str, mode: &str) -> Result {
+        let annotations = json!({"weft.io/forwarding": mode});
+        self.api()?
+            .edit("services", "default", name, |it| it["metadata"]["annotations"] = annotations)
+            .map(drop)
+    }
+
     /// Sets the endpoints of `web`, one per letter. A capital letter is a terminating pod.
     pub(crate) fn put_endpoints(&self, names: &str) -> Result {
         for (family, position) in Family::ALL.into_iter().zip(0..) {

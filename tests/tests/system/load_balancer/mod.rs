@@ -3,6 +3,7 @@
 
 mod api_vip;
 mod bgp;
+pub(crate) mod canary;
 mod disagreement;
 mod drain;
 pub(crate) mod egress;

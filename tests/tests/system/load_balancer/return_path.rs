@@ -15,6 +15,7 @@ use weft_tests::services::held::HeldConnections;
 use weft_tests::services::{endpoint, slice};
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
+use super::canary;
 use super::egress::{self, EGRESS_IP};
 use super::environment::{CONTAINER_IP, DISTANT_IP, Environment, Surroundings, add_host, add_rule};
 use super::forwarding::{add_distant_host, transfer};
@@ -62,6 +63,7 @@ fn serve_and_fail_over(environments: &[Environment]) -> Result {
         transfer(distant, &pod, (VIP.ip(family)?, 81))?;
         transfer(&pod, distant, (DISTANT_IP.ip(family)?, ECHO_PORT + 1))?;
     }
+    canary::wait_verified(&lab, canary::CHECK_COUNT)?;
     wait_healthy(lab.cluster.nodes())?;
 
     // The new owner's hash leads to the wrong node for half of the first connections.
@@ -115,9 +117,7 @@ fn an_explicit_choice_of_forwarding_keeps_its_meaning() -> Result {
     lab.put_endpoints("c")?;
     lab.wait_servers(VIP, &[3])?;
     let set_forwarding = |value: &str| {
-        lab.api()?.edit("services", "default", "web", |service| {
-            service["metadata"]["annotations"] = json!({"weft.io/forwarding": value});
-        })?;
+        lab.set_forwarding("web", value)?;
         lab.wait_address(&ALL_NODES, VIP.ip(Family::V4)?, |status| {
             status.describe_forwarding().starts_with(&value.to_lowercase())
         })
@@ -406,9 +406,7 @@ fn endpoints_on_the_host_network_get_large_uploads_and_keep_their_firewall() -> 
     )?;
     wait_error(distant, to, ErrorKind::TimedOut)?;
 
-    lab.api()?.edit("services", "default", "web", |service| {
-        service["metadata"]["annotations"] = json!({"weft.io/forwarding": "Direct"});
-    })?;
+    lab.set_forwarding("web", "Direct")?;
     wait_servers(distant, to, "h")?;
     transfer(distant, &host, (to.ip(), 81))
 }
