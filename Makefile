@@ -27,7 +27,7 @@
 #   make bench-compare FROM=v0.1.0   CNI ADD and pod-to-pod traffic, compared with that version
 #   make bench-memory             memory and idle CPU time of the image's agent, with an API server and pods
 #   make bench-ui                 overhead of the web UI and of listing flows
-#   make bench-load-balancer      the load balancer with 1,000 addresses, compared with one
+#   make bench-load-balancer      the load balancer with 1,000 addresses, and the cost of its forwarding modes
 #   make bench-multicast          multicast, compared with a bridge that floods over VXLAN
 #   make bench-docker             Docker containers on weft, compared with Swarm's overlay; DOCKER as above
 #   make bench-names              how fast container names spread, and their cost up to 10,000 names
@@ -291,7 +291,7 @@ upgrade-fixture: engines
 
 pictures: TESTS := ui::pictures
 bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty flow_history::costs ui::workloads::five_hundred
-bench-load-balancer: TESTS := load_balancer::scale
+bench-load-balancer: TESTS := load_balancer::scale load_balancer::cpu_time
 bench-multicast: TESTS := multicast::benchmark
 bench-names: TESTS := names::benchmark
 bench-memory: TESTS := footprint::memory

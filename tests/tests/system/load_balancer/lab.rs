@@ -19,6 +19,8 @@ use crate::service_proxy::lab::{CLUSTER_IP, DualIp, OUTSIDE_IP, wait_servers};
 const RANGES: &str = "172.31.117.200 - 172.31.117.202, fd00:99::200-fd00:99::202";
 /// The first addresses of the pool.
 pub(crate) const VIP: DualIp = DualIp(["172.31.117.200", "fd00:99::200"]);
+/// The addresses of the Service `twin`.
+pub(crate) const TWIN_IP: DualIp = DualIp(["172.31.117.201", "fd00:99::201"]);
 pub(crate) const ALL_NODES: [usize; 3] = [1, 2, 3];
 
 pub(crate) struct Lab {
@@ -98,6 +100,25 @@ impl Lab {
         Ok(lab)
     }
 
+    /// Starts the cluster with `web`, and with `twin`, which differs only in its `Proxy` forwarding. n1 owns
+    /// their addresses, and their only endpoint is on n2.
+    pub(crate) fn with_twin() -> Result<Self> {
+        let lab = Self::with_service()?;
+        let cluster_ips = CLUSTER_IP.0.map(|address| format!("{address}0"));
+        let spec = json!({"type": "LoadBalancer", "clusterIP": cluster_ips[0], "clusterIPs": cluster_ips, "ports": ports(80)});
+        lab.api()?.put(&service("twin", &spec))?;
+        lab.set_forwarding("twin", "Proxy")?;
+        for to in both_families(TWIN_IP)? {
+            lab.wait_address(&ALL_NODES, to.ip(), |status| status.proxy_reason.is_some())?;
+        }
+        for (name, ip) in [("web", VIP), ("twin", TWIN_IP)] {
+            lab.put_endpoints_of(name, "b")?;
+            lab.move_to(ip, 1)?;
+            lab.wait_servers(ip, &[2])?;
+        }
+        Ok(lab)
+    }
+
     /// Waits until no node leaves the address to the service proxy, and a client reaches all servers.
     pub(crate) fn wait_direct(&self, ip: DualIp) -> Result {
         self.wait_direct_to(ip, &ALL_NODES)
@@ -137,6 +158,10 @@ impl Lab {
 
     /// Sets the endpoints of `web`, one per letter. A capital letter is a terminating pod.
     pub(crate) fn put_endpoints(&self, names: &str) -> Result {
+        self.put_endpoints_of("web", names)
+    }
+
+    pub(crate) fn put_endpoints_of(&self, service: &str, names: &str) -> Result {
         for (family, position) in Family::ALL.into_iter().zip(0..) {
             let endpoints = names.bytes().map(|letter| {
                 let index = usize::from(letter.to_ascii_lowercase() - b'a');
@@ -150,7 +175,7 @@ impl Lab {
                 it
             });
             self.api()?.put(&slice(
-                "web",
+                service,
                 &family.to_string(),
                 &ports(ECHO_PORT),
                 &Vec::from_iter(endpoints),

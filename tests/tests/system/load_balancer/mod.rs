@@ -4,6 +4,7 @@
 mod api_vip;
 mod bgp;
 pub(crate) mod canary;
+mod cpu_time;
 mod disagreement;
 mod drain;
 pub(crate) mod egress;

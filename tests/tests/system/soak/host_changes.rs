@@ -12,9 +12,9 @@ use weft_tests::{Result, wait_until};
 use crate::canary::testbed::{HostChange, POD_CIDRS, Testbed};
 
 /// The time in which status must report any outage.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A harmless change is left in place for as long as the canary needs to confirm a failure.
-const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
+pub(super) const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
 
 fn pick<'a>(rng: &mut SeededRng, choices: &[&'a str]) -> &'a str {
     choices[rng.below(choices.len())]
@@ -141,7 +141,7 @@ fn other_change(rng: &mut SeededRng) -> HostChange {
 }
 
 /// Without `has_all_kinds`, only changes that every supported kernel accepts and announces are generated.
-fn generate(rng: &mut SeededRng, has_all_kinds: bool) -> HostChange {
+pub(super) fn generate(rng: &mut SeededRng, has_all_kinds: bool) -> HostChange {
     match rng.below(if has_all_kinds { 8 } else { 6 }) {
         0..3 => nftables_change(rng),
         3 => iptables_change(rng, "nft"),

@@ -11,6 +11,7 @@ mod model;
 mod objects;
 mod step;
 mod testbed;
+mod twin;
 
 use std::time::{Duration, Instant};
 
@@ -77,6 +78,12 @@ fn a_long_run_finds_no_false_all_clear() -> Result {
 #[ignore = "takes as long as it is asked to: make soak"]
 fn a_long_run_of_host_changes_agrees_with_the_pods() -> Result {
     run_seeds(|seed, steps| host_changes::run(seed, steps, true))
+}
+
+#[test]
+#[ignore = "takes as long as it is asked to: make soak"]
+fn a_long_run_of_the_load_balancer_agrees_with_proxy_forwarding() -> Result {
+    run_seeds(twin::run)
 }
 
 fn run_seeds(run: fn(u64, usize) -> Result) -> Result {
