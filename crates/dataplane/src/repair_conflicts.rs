@@ -96,7 +96,7 @@ impl RepairConflicts {
         let mut contested: Vec<_> = self
             .repairs
             .iter()
-            // ConnMan adds a default route only once for each veth, but it disconnects the host each time.
+            // One default route is enough: it disconnects the host, and ConnMan adds one for each new veth.
             .filter(|((what, _), history)| {
                 history.times.len() >= CONFLICT_THRESHOLD || what.starts_with(DEL_DEFAULT_PREFIX)
             })

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 use weft_netlink::route::Mac;
 
-/// The probes that the load balancer's rules of one IP family are ready for.
+/// What the canary needs to know about the load balancer's rules of one IP family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VirtualIpPath {
     /// The address to which the rules deliver other nodes' probes.

@@ -73,6 +73,7 @@ impl TableUpdate {
         let source_routed = own
             .clone()
             .filter_map(|(address, ip)| source_routed_interface(context, *address, ip.pool));
+        let has_source_rule = source_routed.clone().next().is_some();
         let subnets = source_routed.flat_map(|interface| &interface.addresses).map(IpNet::trunc);
         let services = own.flat_map(|(_, ip)| &ip.services);
         let Context { cluster, config, host, .. } = context;
@@ -87,7 +88,8 @@ impl TableUpdate {
                 protected_ports: [config.mesh_port, config.vxlan_port],
                 api_vips: cluster.protected.api_vips.iter().copied().collect(),
                 snat_clients: host.snat_clients.clone(),
-                source_routed_subnets: subnets.filter(|net| in_family(&net.addr())).collect(),
+                source_routed_subnets: has_source_rule
+                    .then(|| subnets.filter(|net| in_family(&net.addr())).collect()),
                 lacks_dup: host.lacks_dup,
             },
         }))

@@ -33,8 +33,9 @@ pub(crate) struct RuleInputs {
     pub api_vips: Vec<IpAddr>,
     /// For each pod address, the clients to which the pod would reply through another interface.
     pub snat_clients: BTreeMap<IpAddr, BTreeSet<IpNet>>,
-    /// The subnets of the interfaces to which routing rules send the packets from a virtual IP.
-    pub source_routed_subnets: BTreeSet<IpNet>,
+    /// The subnets of the interfaces to which routing rules send the packets from a virtual IP. `None`
+    /// without such a rule.
+    pub source_routed_subnets: Option<BTreeSet<IpNet>>,
     pub lacks_dup: bool,
 }
 

@@ -201,17 +201,16 @@ impl RuleBuilder<'_> {
             rule().jump("prepare-copy"),
             self.send_to_gateway(gateway_key(rule()), UPLINK_GATEWAYS),
         ]);
-        // Unlike the route lookup above, `dup` ignores the source address, and would take the default route.
-        if !inputs.source_routed_subnets.is_empty() {
-            let off_link =
-                inputs.source_routed_subnets.iter().copied().fold(rule(), Rule::not_destination);
-            rules.push(self.send_to_gateway(gateway_key(off_link), SOURCE_GATEWAYS));
-        }
         // The kernel routes no packet whose source is local, as a floating IP can be.
         let copy =
             |rule: Rule| discard(self.duplicate(rule.load_address(false, self.family, REG), None));
         rules.extend(self.fragmentable_datagram(MIN_MTU).map(|large| copy(large.source_local())));
         rules.extend(self.fragmentable_datagram(MIN_MTU).map(accept));
+        // Unlike the route lookup above, `dup` ignores the source address, and would take the default route.
+        if let Some(subnets) = &inputs.source_routed_subnets {
+            let off_link = subnets.iter().copied().fold(rule(), Rule::not_destination);
+            rules.push(self.send_to_gateway(gateway_key(off_link), SOURCE_GATEWAYS));
+        }
         rules.push(copy(rule()));
         ChainSpec::new("returned", rules)
     }

@@ -451,7 +451,7 @@ mod tests {
             protected_ports: [6783, 6784],
             api_vips: Vec::new(),
             snat_clients: [(address, [address.into()].into())].into(),
-            source_routed_subnets: [address.into()].into(),
+            source_routed_subnets: Some([address.into()].into()),
             lacks_dup: false,
         };
         let names = &SetNames::new(set_specs(family));

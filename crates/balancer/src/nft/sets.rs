@@ -83,7 +83,7 @@ pub(super) const DEFAULT_HOPS: &str = "default-hops";
 pub(super) const HOPS: &str = "hops";
 /// Maps a virtual IP and the default route's interface to the gateway that replaces that route.
 pub(super) const UPLINK_GATEWAYS: &str = "uplink-gateways";
-/// The same for the gateway's own interface, if a routing rule selects it for packets from the virtual IP.
+/// Maps a virtual IP and the interface that a source routing rule selects for it to that interface's gateway.
 pub(super) const SOURCE_GATEWAYS: &str = "source-gateways";
 /// Maps a virtual IP to the interface of that gateway.
 pub(super) const UPLINKS: &str = "uplinks";

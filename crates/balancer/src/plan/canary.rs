@@ -7,9 +7,11 @@ use weft_proto::Family;
 
 use super::Context;
 use super::addresses::{VirtualIp, VirtualIps};
+use super::frontends::ServiceAddress;
 use super::return_path::{can_return_through, own_capabilities};
 
-/// Returns the path in the family of `canary`, or `None` if this node forwards no such packets.
+/// Returns the path in the family of `canary`, or `None` if this node exchanges no packets of virtual
+/// IPs with other nodes.
 pub(crate) fn plan_path(
     context: Context<'_>,
     all: &VirtualIps<'_>,
@@ -37,11 +39,13 @@ pub(crate) fn plan_path(
 fn may_forward(context: Context<'_>, address: IpAddr, ip: &VirtualIp<'_>) -> bool {
     let can_announce =
         context.lan.interface(address, ip.pool).is_some() || context.settings.uses_bgp(ip.pool);
-    let bypasses_proxy =
-        ip.egress.is_some() || ip.services.iter().any(|service| service.proxy_reason.is_none());
+    let uses_other_nodes = |planned: &&ServiceAddress| {
+        let service = context.objects.services.get(&planned.service.key);
+        planned.proxy_reason.is_none() && service.is_some_and(|it| !it.has_local_policy())
+    };
     ip.is_node_selected
         && can_announce
-        && bypasses_proxy
+        && (ip.egress.is_some() || ip.services.iter().any(uses_other_nodes))
         && ip.is_symmetric(context)
         && !context.lan.is_unclaimed(address, ip.pool)
 }

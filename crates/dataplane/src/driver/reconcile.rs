@@ -71,7 +71,7 @@ impl Driver {
             self.record_repair(1, what);
             self.diagnostics.conflicts.record(Instant::now(), [((*what).to_owned(), 0)]);
         }
-        // The plugin may still be wiring a new veth. Overtaking it is no repair.
+        // The plugin may still be wiring a new veth. Finishing that work first does not count as a repair.
         let is_for_new_veth = |op: &Op| {
             let link = op.host_veth().and_then(|name| self.cache.observed.links.get(name));
             link.is_some_and(|link| !known_links.contains(&link.index))

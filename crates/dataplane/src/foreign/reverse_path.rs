@@ -21,7 +21,7 @@ pub fn find_strict_families(nft: &mut NetlinkSocket) -> Result<BTreeSet<Family>,
     let mut families = BTreeSet::new();
     for (table_family, table) in list_observed_tables(nft)? {
         let (mut checks, mut exempting_chains) = (Vec::new(), BTreeSet::new());
-        // For each target of a jump, whether packets from the tunnel may take one.
+        // For each target of a jump, whether packets from the tunnel may reach it.
         let mut is_reached = BTreeMap::<String, bool>::new();
         for_each_rule(nft, Scope::table(table_family, &table), |rule| {
             if let Some(Verdict::Jump(target) | Verdict::Goto(target)) = &rule.verdict {

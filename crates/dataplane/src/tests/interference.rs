@@ -129,10 +129,12 @@ fn completing_the_wiring_of_a_new_pod_does_not_count_as_a_repair() {
     intent.pods.insert(key, pod);
     apply_intent(&handle, &intent);
     ns.sh(&format!("ip link add {host} type veth peer name pod0 && ip link set {host} up"));
-    // A new address triggers a reconcile.
-    ns.sh("ip addr add 203.0.113.1/32 dev lo");
-    eventually("a reconcile", || handle.addresses().contains(&[203, 0, 113, 1].into()));
-    eventually("the pod's route", || ns.sh("ip route show 10.32.0.2").contains(&host));
+    // A new address triggers a reconcile. The second one shows that the first has published its result.
+    for n in [1, 2] {
+        ns.sh(&format!("ip addr add 203.0.113.{n}/32 dev lo"));
+        eventually("a reconcile", || handle.addresses().contains(&[203, 0, 113, n].into()));
+        eventually("the pod's route", || ns.sh("ip route show 10.32.0.2").contains(&host));
+    }
     assert_eq!(handle.status().last_repair, None);
     ns.sh("ip route del 10.32.0.2");
     eventually("a repair", || handle.status().repairs > 0);

@@ -93,7 +93,9 @@ pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<P
             if !peer.is_silent {
                 add(PodPath::FromNode, Some(peer), theirs, (own, PROBE_PORT));
             }
-            if let Some(address) = peer.virtual_ip(virtual_ips, family) {
+            if let Some(address) = peer.virtual_ip(virtual_ips, family)
+                && default_routes.contains(&family)
+            {
                 add(
                     PodPath::VirtualIp,
                     Some(peer),

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_config::Config;
+use weft_dataplane::sink_address;
 use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
@@ -25,6 +26,7 @@ use super::endpoint::{Endpoint, Wiring};
 use super::explain::Finding;
 use super::locate::{self, RESEND_INTERVAL};
 use super::packet::Probe;
+use super::round::has_route;
 use super::socket::Attempt;
 use super::verdicts::Outcome;
 use crate::tap::Taps;
@@ -194,7 +196,9 @@ impl Prober {
 
     fn virtual_ip_families(&self, wiring: &Wiring, peer: NodeId) -> Vec<Family> {
         let is_ready = |path: &&VirtualIpPath| {
-            wiring.addresses.contains(&path.canary) && path.peers.contains(&vxlan_mac(&peer.0))
+            wiring.addresses.contains(&path.canary)
+                && path.peers.contains(&vxlan_mac(&peer.0))
+                && has_route(sink_address(Family::of(path.canary)))
         };
         self.virtual_ips
             .borrow()

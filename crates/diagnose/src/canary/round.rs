@@ -213,7 +213,7 @@ impl Rounds {
 }
 
 /// Returns true if the host has a route to this destination. Sends no packet.
-fn has_route(to: SocketAddr) -> bool {
+pub(super) fn has_route(to: SocketAddr) -> bool {
     let socket = std::net::UdpSocket::bind((Family::of(to.ip()).unspecified(), 0));
     socket.is_ok_and(|socket| socket.connect(to).is_ok())
 }

@@ -32,7 +32,7 @@ const FAILURE_TICKS: u64 = 10;
 const OTHER_CLUSTER_TICKS: u64 = 100;
 /// An announcement without a heartbeat in this many preceding ticks shows that heartbeats are lost.
 const HEARTBEAT_LOSS_TICKS: u64 = 20;
-/// Two owners that hear each other need much less time to agree.
+/// How long two owners must persist before they are reported. If they hear each other, one yields sooner.
 const SPLIT_TICKS: u64 = 30;
 /// How long a candidate waits for objections before it takes the address.
 const CANDIDATE_TICKS: u64 = 3;

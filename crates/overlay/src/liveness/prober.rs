@@ -112,7 +112,7 @@ impl KernelProber {
         let others = ledger.members().map(|(node, _)| node).filter(|node| *node != me);
         let members = BTreeMap::from_iter(others.map(|node| (node, !view.is_alive(node))));
         let shared = &self.liveness.0;
-        let failing_tunnels = self.tunnel_probes.peers_with_probe_loss().into_iter().collect();
+        let failing_tunnels = self.tunnel_probes.silent_peers().into_iter().collect();
         lock(&shared.detector).set_failing_tunnels(&failing_tunnels);
         let round = lock(&shared.detector).begin_round(&members, mode, elapsed);
         round.reports.iter().for_each(|node| self.reports.report(*node));

@@ -131,6 +131,11 @@ impl ProbeDriver {
         lock(&self.prober).periodic.peers_with_loss().collect()
     }
 
+    /// Returns the peers whose last small probe was lost.
+    pub(crate) fn silent_peers(&self) -> Vec<NodeId> {
+        lock(&self.prober).periodic.silent_peers().collect()
+    }
+
     /// Schedules an early probe of peers whose path has changed or seems to lose packets.
     pub(crate) fn probe_soon(&self, peers: impl Iterator<Item = NodeId>) {
         let periodic = &mut lock(&self.prober).periodic;

@@ -352,4 +352,9 @@ impl Periodic {
         let loses = |entry: &PeerState| entry.small.losses > 0 || entry.large.losses > 0;
         self.peers.iter().filter(move |(_, entry)| loses(entry)).map(|(node, _)| *node)
     }
+
+    /// Returns the peers that have not even answered the last small probe.
+    pub(super) fn silent_peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.peers.iter().filter(|(_, entry)| entry.small.losses > 0).map(|(node, _)| *node)
+    }
 }

@@ -1,7 +1,8 @@
 //! Compares a LoadBalancer Service with a twin that has `Proxy` forwarding. What works through the twin must
 //! work with the default mode too, or status must say that it does not.
 //!
-//! The opposite does not hold, because `Symmetric` bypasses the owner's forward hook. The output names those changes.
+//! The opposite does not hold, because `Symmetric` bypasses the owner's forward hook. A host change that
+//! stops only the twin is printed, and does not fail the test.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
