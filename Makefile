@@ -314,7 +314,7 @@ soak:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
 	SOAK_SEED="$(SEED)" SOAK_SECONDS="$(SECONDS)" $(CARGO_TEST) --test system -- \
-	    --ignored --nocapture soak::a_long_run
+	    --ignored --nocapture --test-threads 3 soak::a_long_run
 
 sim-mutants:
 	@bash tests/setup.sh build
