@@ -26,7 +26,6 @@ use super::endpoint::{Endpoint, Wiring};
 use super::explain::Finding;
 use super::locate::{self, RESEND_INTERVAL};
 use super::packet::Probe;
-use super::round::has_route;
 use super::socket::Attempt;
 use super::verdicts::Outcome;
 use crate::tap::Taps;
@@ -198,7 +197,7 @@ impl Prober {
         let is_ready = |path: &&VirtualIpPath| {
             wiring.addresses.contains(&path.canary)
                 && path.peers.contains(&vxlan_mac(&peer.0))
-                && has_route(sink_address(Family::of(path.canary)))
+                && has_route_to_sink(Family::of(path.canary))
         };
         self.virtual_ips
             .borrow()
@@ -249,6 +248,12 @@ impl Prober {
         };
         json.map_err(|error| error.to_string())
     }
+}
+
+/// Returns true if the host has a route to the address that stands for the internet. Sends no packet.
+pub(super) fn has_route_to_sink(family: Family) -> bool {
+    let socket = std::net::UdpSocket::bind((family.unspecified(), 0));
+    socket.is_ok_and(|socket| socket.connect(sink_address(family)).is_ok())
 }
 
 /// Serves the requests of other nodes. The reference is weak because the prober owns the mesh.

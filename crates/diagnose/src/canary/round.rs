@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{FutureExt, join_all};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
-use weft_dataplane::{DataplaneHandle, sink_address};
+use weft_dataplane::DataplaneHandle;
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
 use weft_kube::Kube;
@@ -22,7 +22,7 @@ use super::endpoint::Wiring;
 use super::packet::Probe;
 use super::peers::RecentPeers;
 use super::plan::{MAX_PEERS, OwnNode, Peer, PlannedCheck, plan};
-use super::prober::{CONTROL_TIMEOUT, Prober, Request};
+use super::prober::{CONTROL_TIMEOUT, Prober, Request, has_route_to_sink};
 use super::verdicts::{Outcome, Sample, Verdicts};
 
 /// Maximum number of nodes that are asked for their canary. Some may be busy, or have it off.
@@ -81,7 +81,7 @@ impl Rounds {
             addresses: &wiring.addresses,
             virtual_ips: &virtual_ips,
             underlay: &self.dataplane.underlay(),
-            default_routes: &Vec::from_iter(families.filter(|it| has_route(sink_address(*it)))),
+            default_routes: &Vec::from_iter(families.filter(|it| has_route_to_sink(*it))),
         };
         let checks = plan(&self.prober.config, &node, peers);
         if checks.is_empty() {
@@ -210,12 +210,6 @@ impl Rounds {
         }
         Sample { check, session, outcome }
     }
-}
-
-/// Returns true if the host has a route to this destination. Sends no packet.
-pub(super) fn has_route(to: SocketAddr) -> bool {
-    let socket = std::net::UdpSocket::bind((Family::of(to.ip()).unspecified(), 0));
-    socket.is_ok_and(|socket| socket.connect(to).is_ok())
 }
 
 async fn host_gets_reply(probe: Probe) -> bool {

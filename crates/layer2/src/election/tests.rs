@@ -69,7 +69,7 @@ fn the_hash_spreads_consecutive_addresses_evenly() {
 #[test]
 fn two_owners_are_reported_only_while_they_fail_to_agree() {
     let mut election = start();
-    let mut hear = |nodes: &[u8], rounds| {
+    let mut receive_claims = |nodes: &[u8], rounds| {
         for node in nodes.repeat(rounds) {
             let claim = Claim { address: ADDRESS, priority: Priority(2), is_owner: true };
             election.receive([node; 6], Incoming::Heartbeat(NodeKey(node.into()), vec![claim]));
@@ -78,7 +78,7 @@ fn two_owners_are_reported_only_while_they_fail_to_agree() {
         election.holders(ADDRESS)
     };
     let both = [2, 3].map(|node| Holder::Node(NodeKey(node)));
-    assert_eq!(hear(&[3, 2], 5), both[..1]);
-    assert_eq!(hear(&[3, 2], 5), both);
-    assert_eq!(hear(&[3], 10), both[1..]);
+    assert_eq!(receive_claims(&[3, 2], 5), both[..1]);
+    assert_eq!(receive_claims(&[3, 2], 5), both);
+    assert_eq!(receive_claims(&[3], 10), both[1..]);
 }
