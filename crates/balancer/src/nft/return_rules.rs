@@ -127,16 +127,23 @@ impl RuleBuilder<'_> {
 
     /// Returns the chains that look up a reply's previous hop and go to the chain `next`. They return
     /// to the calling chain if the reply must leave from this node.
-    fn find_hop_chains(&self, headers: Headers, next: &str) -> [ChainSpec; 2] {
-        let recalled = || self.choose_node_by(self.load_flow(rule(), headers), HOPS);
-        let find = [
-            recalled().jump(&headers.chain("keep-hop")),
-            leave(recalled().has_priority(node_number(self.me)).set_priority(0)),
-            self.is_in(recalled().load_priority(REG), RETURNING).goto(next),
-            self.choose_node_by(self.load_virtual_ip(rule(), headers), OWNERS).goto(next),
-            recalled().set_priority(0),
+    fn find_hop_chains(&self, headers: Headers, next: &str) -> [ChainSpec; 3] {
+        let recalled = self.choose_node_by(self.load_flow(rule(), headers), HOPS);
+        let to_owner =
+            || self.choose_node_by(self.load_virtual_ip(rule(), headers), OWNERS).goto(next);
+        let find = [recalled.goto(&headers.chain("stored-hop")), to_owner()];
+        let stored = [
+            rule().jump(&headers.chain("keep-hop")),
+            leave(rule().has_priority(node_number(self.me)).set_priority(0)),
+            self.is_in(rule().load_priority(REG), RETURNING).goto(next),
+            to_owner(),
+            rule().set_priority(0),
         ];
-        [ChainSpec::new(&headers.chain("find-hop"), find), self.keep_hop_chain(headers)]
+        [
+            ChainSpec::new(&headers.chain("find-hop"), find),
+            ChainSpec::new(&headers.chain("stored-hop"), stored),
+            self.keep_hop_chain(headers),
+        ]
     }
 
     fn leaving_chain(&self) -> ChainSpec {
