@@ -121,14 +121,18 @@ pub(super) fn encode(objects: &[(Source, Arc<str>)], cluster: &str, at_ms: u64) 
     let sha256 = hex(digest(&SHA256, body.as_bytes()).as_ref());
     let cluster = cluster.to_owned();
     let header = Header { form: FORMAT_VERSION, cluster, at_ms, objects: objects.len(), sha256 };
-    let mut out = serde_json::to_vec(&header).unwrap_or_default();
-    out.push(b'\n');
-    out.extend(body.into_bytes());
-    out
+    // A large cluster's body has over 50 MB, so it is not copied to a second buffer.
+    body.insert_str(0, &(serde_json::to_string(&header).unwrap_or_default() + "\n"));
+    body.into_bytes()
 }
 
-/// Parses a cache file. Fails unless it is intact and belongs to `cluster`.
-pub(super) fn decode(content: &[u8], cluster: &str) -> Result<LoadedCache, CacheError> {
+/// Parses a cache file, and returns the objects that `keep` selects. Fails unless the whole file is
+/// intact and belongs to `cluster`.
+pub(super) fn decode(
+    content: &[u8],
+    cluster: &str,
+    keep: impl Fn(&Body) -> bool,
+) -> Result<LoadedCache, CacheError> {
     let damaged = |why: String| CacheError::Damaged(why);
     let end = content.iter().position(|byte| *byte == b'\n').unwrap_or(content.len());
     let (header, body) = content.split_at(end);
@@ -145,12 +149,16 @@ pub(super) fn decode(content: &[u8], cluster: &str) -> Result<LoadedCache, Cache
     if header.cluster != cluster {
         return Err(CacheError::OtherCluster(header.cluster));
     }
-    let mut objects = Vec::with_capacity(header.objects.min(1 << 20));
+    let (mut objects, mut count) = (Vec::new(), 0);
     for line in body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-        objects.push(decode_line(line).map_err(damaged)?);
+        let (id, parsed) = decode_line(line).map_err(damaged)?;
+        count += 1;
+        if keep(&parsed.body) {
+            objects.push((id, parsed));
+        }
     }
-    if objects.len() != header.objects {
-        return Err(damaged(format!("{} objects instead of {}", objects.len(), header.objects)));
+    if count != header.objects {
+        return Err(damaged(format!("{count} objects instead of {}", header.objects)));
     }
     Ok(LoadedCache { at_ms: header.at_ms, objects })
 }
@@ -182,7 +190,11 @@ fn parse_object<T: serde::de::DeserializeOwned + Trim>(
 
 /// Reads the cache file. Returns `None` if it does not exist. An unusable file is logged and
 /// treated as absent.
-pub(super) fn load(path: &Path, cluster: &str) -> Option<LoadedCache> {
+pub(super) fn load(
+    path: &Path,
+    cluster: &str,
+    keep: impl Fn(&Body) -> bool,
+) -> Option<LoadedCache> {
     let read = || -> io::Result<Vec<u8>> {
         if std::fs::metadata(path)?.len() > MAX_FILE_SIZE {
             return Err(io::Error::other("the file is too large to be a policy cache"));
@@ -192,7 +204,7 @@ pub(super) fn load(path: &Path, cluster: &str) -> Option<LoadedCache> {
     let found = match read() {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return None,
         Err(e) => Err(CacheError::Unreadable(e.to_string())),
-        Ok(content) => decode(&content, cluster),
+        Ok(content) => decode(&content, cluster, keep),
     };
     match found {
         Ok(cached) => Some(cached),
@@ -209,9 +221,11 @@ pub(super) fn load(path: &Path, cluster: &str) -> Option<LoadedCache> {
 
 /// Returns the addresses that the cache file records for the pods of `node`.
 pub fn cached_pod_addresses(path: &Path, cluster: &str, node: &str) -> Vec<IpAddr> {
-    let objects = load(path, cluster).map(|cached| cached.objects).unwrap_or_default();
+    let is_local =
+        |body: &Body| matches!(body, Body::Pod(pod) if pod.node.as_deref() == Some(node));
+    let objects = load(path, cluster, is_local).map(|cached| cached.objects).unwrap_or_default();
     let pods = objects.into_iter().filter_map(|(_, parsed)| match parsed.body {
-        Body::Pod(pod) if !pod.host_network && pod.node.as_deref() == Some(node) => Some(pod),
+        Body::Pod(pod) if !pod.host_network => Some(pod),
         _ => None,
     });
     pods.flat_map(|pod| pod.addresses.into_vec()).collect()

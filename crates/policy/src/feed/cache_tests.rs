@@ -36,7 +36,7 @@ fn sample_objects() -> Vec<(Source, Arc<str>)> {
 #[test]
 fn objects_survive_a_round_trip() {
     let content = encode(&sample_objects(), CLUSTER, 7);
-    let found = decode(&content, CLUSTER).unwrap();
+    let found = decode(&content, CLUSTER, |_| true).unwrap();
     assert_eq!((found.at_ms, found.objects.len()), (7, 5));
     let Body::Pod(pod) = &found.objects[0].1.body else { panic!("{found:?}") };
     assert_eq!((pod.addresses.len(), &*pod.ports[0].name), (2, "http"));
@@ -59,20 +59,29 @@ fn objects_survive_a_round_trip() {
 #[test]
 fn unusable_files_are_rejected_with_a_reason() {
     let content = encode(&sample_objects(), CLUSTER, 7);
-    assert_eq!(decode(&content, "c2").unwrap_err(), CacheError::OtherCluster(CLUSTER.into()));
+    assert_eq!(
+        decode(&content, "c2", |_| true).unwrap_err(),
+        CacheError::OtherCluster(CLUSTER.into())
+    );
     let later = String::from_utf8(content.clone()).unwrap().replace("\"form\":1", "\"form\":2");
-    assert_eq!(decode(later.as_bytes(), CLUSTER).unwrap_err(), CacheError::UnsupportedFormat(2));
-    assert!(matches!(decode(b"", CLUSTER), Err(CacheError::Damaged(_))));
+    assert_eq!(
+        decode(later.as_bytes(), CLUSTER, |_| true).unwrap_err(),
+        CacheError::UnsupportedFormat(2)
+    );
+    assert!(matches!(decode(b"", CLUSTER, |_| true), Err(CacheError::Damaged(_))));
     // The checksum is correct, but the object is invalid.
     for line in [r#"{"metadata":{}}"#, "3"] {
         let content = encode(&[(Source::Nodes, line.into())], CLUSTER, 7);
-        assert!(matches!(decode(&content, CLUSTER), Err(CacheError::Damaged(_))), "{line}");
+        assert!(
+            matches!(decode(&content, CLUSTER, |_| true), Err(CacheError::Damaged(_))),
+            "{line}"
+        );
     }
     let dir = TempDir::new();
     let path = dir.join("policy.json");
-    assert!(load(&path, CLUSTER).is_none());
+    assert!(load(&path, CLUSTER, |_| true).is_none());
     std::fs::write(&path, &content).unwrap();
-    assert!(load(&path, CLUSTER).is_some() && load(&path, "c2").is_none());
+    assert!(load(&path, CLUSTER, |_| true).is_some() && load(&path, "c2", |_| true).is_none());
     assert_eq!(cached_pod_addresses(&path, CLUSTER, "n1").len(), 2);
     assert!(cached_pod_addresses(&path, CLUSTER, "n2").is_empty());
 }
@@ -87,7 +96,7 @@ proptest! {
         } else {
             content[at] ^= 1 << bit;
         }
-        match decode(&content, CLUSTER) {
+        match decode(&content, CLUSTER, |_| true) {
             Err(_) => {}
             // A changed timestamp in the header is not covered by the checksum.
             Ok(found) => prop_assert!(!cut && found.at_ms != 7, "{} is not noticed", at),
@@ -96,6 +105,6 @@ proptest! {
 
     #[test]
     fn no_content_makes_it_panic(content in prop::collection::vec(any::<u8>(), 0..200)) {
-        let _ = decode(&content, CLUSTER);
+        let _ = decode(&content, CLUSTER, |_| true);
     }
 }

@@ -236,7 +236,9 @@ mod tests {
         );
         std::fs::create_dir(dir.join("missing")).unwrap();
         state.cache_writer.file.flush().unwrap();
-        assert!(state.cache_writer.condition().is_none() && cache::load(&path, "c").is_some());
+        assert!(
+            state.cache_writer.condition().is_none() && cache::load(&path, "c", |_| true).is_some()
+        );
     }
 
     #[test]
@@ -318,6 +320,6 @@ mod tests {
         });
         let state = lock(&state);
         assert_eq!(state.cache_writer.last_snapshot.map(|(changes, _)| changes), Some(100));
-        assert!(file.error().is_none() && cache::load(&path, "c").is_some());
+        assert!(file.error().is_none() && cache::load(&path, "c", |_| true).is_some());
     }
 }

@@ -268,15 +268,11 @@ impl Feed {
         node_name: String,
         cache: Option<(PathBuf, String)>,
     ) {
-        let mut cache = match cache {
-            Some((path, cluster)) => {
-                let load = weft_host::machine::blocking(move || cache::load(&path, &cluster));
-                load.await.ok().flatten()
-            }
-            None => None,
-        };
+        // The pods are most of a large cache, and are loaded only if the API server fails.
+        let without_pods = load_cache(cache.clone(), |body| !matches!(body, Body::Pod(_))).await;
+        let mut cache = cache.filter(|_| without_pods.is_some());
         let versions = Arc::new(PolicyVersions::default());
-        if let Some(cached) = &cache {
+        if let Some(cached) = without_pods {
             let sources = cached.objects.iter().map(|((source, _), _)| *source).collect();
             self.shared.state().core.expect_cache(sources);
             versions.load_cached(cached.objects.iter().map(|(_, parsed)| parsed));
@@ -312,12 +308,26 @@ impl Feed {
             }
             synced = self.shared.state().core.synced();
             start = self.shared.handle_messages(messages.drain(..));
-            if cache.is_some() && self.shared.needs_cache(started_at.elapsed()) != Some(false) {
-                let taken = cache.take();
-                taken.into_iter().for_each(|cached| self.shared.apply_cache(cached));
+            match cache.as_ref().and_then(|_| self.shared.needs_cache(started_at.elapsed())) {
+                None => cache = None,
+                Some(false) => {}
+                Some(true) => {
+                    if let Some(cached) = load_cache(cache.take(), |_| true).await {
+                        self.shared.apply_cache(cached);
+                    }
+                }
             }
         }
     }
+}
+
+/// Reads the objects that `keep` selects from a cache file, given as its path and cluster ID.
+async fn load_cache(
+    file: Option<(PathBuf, String)>,
+    keep: fn(&Body) -> bool,
+) -> Option<LoadedCache> {
+    let (path, cluster) = file?;
+    weft_host::machine::blocking(move || cache::load(&path, &cluster, keep)).await.ok()?
 }
 
 /// Returns the delay before a newly needed watch starts. If the feed was already synced, the first

@@ -202,7 +202,10 @@ impl ClusterState {
             self.address_mut(address).claims.retain(|claim| claim != key);
         }
         for address in new_claims {
-            self.address_mut(address).claims.push(key.clone());
+            let claims = &mut self.address_mut(address).claims;
+            // Almost every address has one claim, but `push` would reserve four.
+            claims.reserve_exact(1);
+            claims.push(key.clone());
         }
         let namespace = self.namespaces.entry(key.namespace.clone()).or_default();
         match new {
