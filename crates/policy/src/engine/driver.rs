@@ -73,8 +73,10 @@ pub(super) struct Sockets {
 /// The policy thread's view of pods and policies.
 pub(super) struct PolicyInputs {
     pub(crate) world: World,
-    /// Pods and problems for the report, cached until `world` changes.
-    pub(crate) report_cache: Option<(Vec<PolicyPod>, Vec<Problem>)>,
+    /// Pods for the report, cached until `world` changes.
+    pub(crate) report_cache: Option<Vec<PolicyPod>>,
+    /// Finding these visits every policy, so they stay cached while only pods change.
+    pub(crate) spec_problems: Option<Vec<Problem>>,
     pub(crate) local: BTreeMap<Text, LocalPod>,
     /// Leases that were created or changed during this run of the agent. Used in
     /// `Stage::Retaining`.
@@ -170,6 +172,7 @@ impl Driver {
             inputs: PolicyInputs {
                 world: World::new(config.settings),
                 report_cache: None,
+                spec_problems: None,
                 local: BTreeMap::new(),
                 new_leases: BTreeSet::new(),
                 synced: false,

@@ -47,8 +47,13 @@ impl Driver {
             self.rules.table.elements = state.sets.values().map(|(_, members)| members.len()).sum();
         }
         let synced = matches!(self.rules.stage, Stage::Synced(_));
-        let summarize = || (self.inputs.world.local_pod_statuses(), self.inputs.world.problems());
-        let (pods, problems) = self.inputs.report_cache.get_or_insert_with(summarize);
+        let world = &self.inputs.world;
+        let pods = self.inputs.report_cache.get_or_insert_with(|| world.local_pod_statuses());
+        let local_problems = world.known.limit_problems();
+        let mut problems =
+            self.inputs.spec_problems.get_or_insert_with(|| world.spec_problems()).clone();
+        problems.extend_from_slice(&local_problems);
+        problems.sort_unstable();
         let drop_counters = &self.diagnostics.drop_counters;
         for pod in &mut *pods {
             let restricted = |direction: Direction| {
@@ -87,8 +92,8 @@ impl Driver {
                 problems: problems.iter().map(problem).collect(),
                 ..drop_counters.status()
             },
-            problems: problems.clone(),
-            local_problems: self.inputs.world.known.limit_problems(),
+            problems,
+            local_problems,
             established,
             logged: drop_counters.logged,
         };

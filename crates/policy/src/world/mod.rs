@@ -218,6 +218,14 @@ impl World {
     /// Returns the parts of policies that are not enforced as written, sorted by policy.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = self.known.limit_problems();
+        problems.extend(self.spec_problems());
+        problems.sort_unstable();
+        problems
+    }
+
+    /// Returns those [problems](Self::problems) that do not depend on any pod, unsorted.
+    pub(crate) fn spec_problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
         for policy in
             self.known.namespaces.values().flat_map(|namespace| namespace.policies.values())
         {
@@ -228,7 +236,6 @@ impl World {
             problems.extend(policy.problems.iter().cloned());
             families::check_cluster_policy(policy, self.settings, &mut problems);
         }
-        problems.sort_unstable();
         problems
     }
 }
