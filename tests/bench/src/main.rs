@@ -37,7 +37,7 @@ usage: bench BENCHMARK [ARGUMENT]...
   meshes COUNT                    run COUNT meshes with real QUIC in this process, for `scale quic`
   packets                         effect of policies on connection rate and latency
   scale [mesh|kernel|agents|living|quic|plots]... [--nodes N,N] [--out DIR]   up to 5,000 nodes
-  services [kube-proxy|scaling]...   the service proxy, compared with kube-proxy and at larger sizes";
+  services [kube-proxy|scaling|cluster]...   the service proxy: beside kube-proxy, at larger sizes, and with policies";
 
 fn main() -> Result<ExitCode> {
     if std::env::var_os("CNI_COMMAND").is_some() {

@@ -59,7 +59,7 @@ pub(super) struct Usage {
 }
 
 /// Returns a memory field of `/proc/PID/status` in MiB.
-pub(super) fn memory_mib(pid: i32, name: &str) -> Result<f64> {
+pub(crate) fn memory_mib(pid: i32, name: &str) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|l| l.strip_prefix(name)).context("no such field")?;
     Ok(line.trim_start_matches(':').trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)

@@ -11,7 +11,7 @@
 //! rest,join,death,heal,cold` selects the scenarios of `mesh`. Results are printed and written as
 //! JSON and SVG, but not checked against thresholds.
 
-mod agents;
+pub(crate) mod agents;
 mod kernel;
 mod living;
 mod plots;

@@ -1,5 +1,6 @@
-//! Benchmarks of the service proxy. Every time is measured with connections through a Service.
+//! Benchmarks of the service proxy. Every change is timed with packets.
 
+mod cluster_load;
 mod comparison;
 mod scaling;
 mod testbed;
@@ -8,8 +9,8 @@ use anyhow::{Result, ensure};
 
 pub(crate) fn run(parts: &[String]) -> Result<()> {
     ensure!(
-        parts.iter().all(|it| it == "kube-proxy" || it == "scaling"),
-        "the parts are kube-proxy and scaling"
+        parts.iter().all(|it| ["kube-proxy", "scaling", "cluster"].contains(&it.as_str())),
+        "the parts are kube-proxy, scaling and cluster"
     );
     let is_selected = |name: &str| parts.is_empty() || parts.iter().any(|it| it == name);
     if is_selected("kube-proxy") {
@@ -17,6 +18,9 @@ pub(crate) fn run(parts: &[String]) -> Result<()> {
     }
     if is_selected("scaling") {
         scaling::run()?;
+    }
+    if is_selected("cluster") {
+        cluster_load::run()?;
     }
     Ok(())
 }

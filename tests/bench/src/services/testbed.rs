@@ -30,14 +30,31 @@ fn slice_of(name: &str, endpoints: &[Value]) -> Value {
     slice(name, "IPv4", &json!([{"port": ECHO_PORT}]), endpoints)
 }
 
+fn offset(base: [u8; 4], by: u32) -> IpAddr {
+    IpAddr::from((u32::from_be_bytes(base) + by).to_be_bytes())
+}
+
+/// Returns the address of a pod that exists only in the API server.
+pub(super) fn filler_address(number: u32) -> IpAddr {
+    offset([10, 36, 0, 0], number)
+}
+
+/// Returns the time until `is_done` returns true, with an error of about 1%.
+pub(super) fn poll_until(is_done: impl Fn() -> Result<bool>) -> Result<Duration> {
+    let start = Instant::now();
+    while !is_done()? {
+        ensure!(start.elapsed() < PROGRAMMING_TIMEOUT, "the change was never programmed");
+        std::thread::sleep(MIN_PROBE_INTERVAL.max(start.elapsed() / 100));
+    }
+    Ok(start.elapsed())
+}
+
 /// Returns Service number `index` and its EndpointSlice, with the fields that the controller
 /// writes.
 pub(super) fn filler_objects(index: u32, endpoints: u32) -> [Value; 2] {
     let name = format!("filler-{index}");
-    let offset =
-        |base: [u8; 4], by: u32| IpAddr::from((u32::from_be_bytes(base) + by).to_be_bytes());
     let endpoints = (index * endpoints..(index + 1) * endpoints).map(|number| {
-        let mut it = endpoint(offset([10, 36, 0, 0], number), &format!("node-{}", number % 500));
+        let mut it = endpoint(filler_address(number), &format!("node-{}", number % 500));
         it["conditions"] = json!({"ready": true, "serving": true, "terminating": false});
         it["targetRef"] =
             json!({"kind": "Pod", "namespace": "default", "name": format!("pod-{number}")});
@@ -68,14 +85,9 @@ impl Testbed {
 
     /// Returns the time until a new connection to `probe` reaches this server.
     pub(super) fn time_until_served_by(&self, server: usize) -> Result<Duration> {
-        let start = Instant::now();
         let probe = || Connection::open(Transport::Tcp, PROBE_ADDRESS, PROBE_TIMEOUT)?.request();
         self.client().netns().run(|| {
-            while !probe().is_ok_and(|reply| reply.server == server.to_string()) {
-                ensure!(start.elapsed() < PROGRAMMING_TIMEOUT, "the Service was never programmed");
-                std::thread::sleep(MIN_PROBE_INTERVAL.max(start.elapsed() / 100));
-            }
-            Ok(start.elapsed())
+            poll_until(|| Ok(probe().is_ok_and(|reply| reply.server == server.to_string())))
         })?
     }
 
