@@ -14,8 +14,9 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 const PROGRAMS: [&str; 5] = ["forward", "learn_pod", "learn_tunnel", "learn_outer", "decapsulate"];
 /// The name prefixes of the maps and the load-time constants. The compiled code refers to each by its
 /// index in this list, which `relocate` in programs.rs resolves.
-const SYMBOLS: [&str; 6] = [".bss", "flows", "records", "connections", "control", ".rodata"];
-const CONSTANTS: i32 = 5;
+const SYMBOLS: [&str; 8] =
+    [".bss", "peers", "queues", "flows", "records", "connections", "control", ".rodata"];
+const CONSTANTS: i32 = 7;
 
 fn main() -> Result<()> {
     if std::env::var("CARGO_CFG_TARGET_ENDIAN")? != "little" {
@@ -48,7 +49,12 @@ fn convert(mut object: Object) -> Result<String> {
     let [key_type, _] = btf_types(&maps["flows_v4"])?;
     let state_types = [key_type, btf.id_by_type_name_kind("state", BtfKind::Struct)?];
     let state = map_spec(&maps[".bss"], BPF_F_MMAPABLE, state_types);
-    writeln!(out, "pub(crate) const STATE: MapSpec = {state};")?;
+    let mut shared = format!("state: {state},");
+    for name in ["peers", "queues"] {
+        let map = &maps[name];
+        write!(shared, "{name}: {},", map_spec(map, map.map_flags(), btf_types(map)?))?;
+    }
+    writeln!(out, "pub(crate) const SHARED: SharedMaps = SharedMaps {{ {shared} }};")?;
     for family in ["v4", "v6"] {
         let fields = |names: &[&str]| struct_fields(&object, &maps, family, names);
         let (constant, common) =

@@ -15,16 +15,20 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     const struct outer_headers *headers = pull_tunnel_packet(skb, MIN_TCP_LEN);
     if (!headers)
         return TC_ACT_UNSPEC;
-    const struct frame *frame = (const void *)headers + OUTER_LEN;
-    if (!parse_frame(skb, frame, tunnel_ifindex, &flow.key, &tcp_flags) || tcp_flags)
+    const struct frame *frame = inner_frame(skb, headers);
+    __u64 *last_tag = lookup_last_tag();
+    if (!frame || !last_tag)
         return TC_ACT_UNSPEC;
+    if (!may_decapsulate(skb, headers, *last_tag) ||
+        !parse_frame(skb, frame, tunnel_ifindex, &flow.key, &tcp_flags))
+        return queue_for_device(skb, last_tag);
     __u64 key_hash = hash_key(&flow.key);
-    struct flow_entry *entry = find_entry(&flow.key, key_hash);
-    if (!entry || !read_flow(entry, key_hash, &flow, &now) || flow.next_hop != NEXT_HOP_POD)
-        return TC_ACT_UNSPEC;
-    if (!may_decapsulate(skb, headers, entry, now) || hop_limit(frame) <= 1 ||
-        !has_symmetric_replies(headers, find_reply_entry(&flow), now) || !remove_outer_headers(skb))
-        return TC_ACT_UNSPEC;
+    struct flow_entry *entry = tcp_flags ? NULL : find_entry(&flow.key, key_hash);
+    if (!entry || !read_flow(entry, key_hash, &flow, &now) || flow.next_hop != NEXT_HOP_POD ||
+        hop_limit(frame) <= 1 || queue_of(*last_tag) != QUEUE_NONE)
+        return decapsulate_to_backlog(skb, frame, tunnel_ifindex, last_tag);
+    if (!remove_outer_headers(skb))
+        return queue_for_device(skb, last_tag);
 
     frame = skb_data(skb);
     if (!is_linear(skb, frame, L4_OFFSET))

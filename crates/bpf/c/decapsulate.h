@@ -1,18 +1,15 @@
-// Decapsulates small packets of known flows on the uplink, and redirects them to their pod.
+// Decapsulates small packets on the uplink. Those of known flows go to their pod, and the others
+// continue on the slow path as if the VXLAN device had received them.
 //
-// These packets bypass the host's firewall and IPsec. So another packet of the flow must just have
-// passed both, and the packet must come from the node to which the flow's replies are sent
-// unencrypted.
+// The outer packets bypass the host's firewall and IPsec. So another packet between the same
+// addresses must just have passed both, and this node must be sending to that peer unencrypted.
 #pragma once
 
-#include "tunnel.h"
+#include "receive_queues.h"
 
-// Time for which a whole flow uses the VXLAN device after a packet that only the device may
-// decapsulate. Otherwise small packets would overtake those that are queued there.
-#define REORDER_HOLDOFF NSEC_PER_SEC
-// Maximum time since a reply of the flow was last seen leaving on the uplink. Beyond that, the
-// flow's packets are not decapsulated in eBPF.
-#define MAX_REPLY_AGE NSEC_PER_SEC
+// Maximum time since a packet to a peer was last seen leaving on the uplink. Beyond that, the
+// peer's packets are not decapsulated in eBPF.
+#define MAX_CLEARTEXT_AGE NSEC_PER_SEC
 
 // These flags are newer (Linux 6.3) than the kernel headers of Debian 12.
 #define BPF_F_ADJ_ROOM_DECAP_L3_IPV4 (1ULL << 7)
@@ -52,16 +49,18 @@ static __always_inline bool needs_device(const struct __sk_buff *skb,
            headers->udp.len != length_from(skb, offsetof(struct outer_headers, udp));
 }
 
-// Returns whether the flow's replies are sent to this packet's outer source, from its outer
-// destination.
-static __always_inline bool has_symmetric_replies(const struct outer_headers *headers,
-                                                  const struct flow_entry *reply, __u64 now)
+// Returns whether the host has just accepted a packet between these outer addresses, and has
+// recently sent one back unencrypted.
+static __always_inline bool is_from_accepted_peer(const struct outer_headers *headers)
 {
-    struct flow_outer learned;
+    __be32 remote = OUTER_WORD(headers, ip.saddr), local = OUTER_WORD(headers, ip.daddr);
+    __u64 now = bpf_ktime_get_coarse_ns();
+    const struct peer *peer = lookup_peer(remote);
+    struct outer sent;
 
-    return reply && now - read_outer(reply, reply->flow.hash, &learned) <= MAX_REPLY_AGE &&
-           remote_address(&reply->flow) == OUTER_WORD(headers, ip.saddr) &&
-           learned.outer.saddr == OUTER_WORD(headers, ip.daddr);
+    return peer &&
+           is_current(peer->accepted_at ^ hash_addresses(remote, local), now, TUNNEL_BYPASS_TTL) &&
+           read_outer(peer, remote, now, MAX_CLEARTEXT_AGE, &sent) && sent.saddr == local;
 }
 
 // Returns false, without changing the packet, if the kernel cannot remove the outer headers.
@@ -79,22 +78,41 @@ static __always_inline bool remove_outer_headers(struct __sk_buff *skb)
     return true;
 }
 
-// Returns the entry for the replies to a flow, or NULL.
-static __always_inline const struct flow_entry *find_reply_entry(const struct flow *flow)
+static __always_inline bool may_decapsulate(const struct __sk_buff *skb,
+                                            const struct outer_headers *headers, __u64 last_tag)
 {
-    return find_reverse_entry(&flow->egress, flow->egress.ifindex | (flow->key.ifindex & UDP_BIT));
+    return queue_of(last_tag) != QUEUE_DEVICE && !needs_device(skb, headers) &&
+           is_from_accepted_peer(headers);
 }
 
-// Returns whether a packet of this entry's flow may skip the VXLAN device. Starts the holdoff if
-// the packet needs the device.
-static __always_inline bool may_decapsulate(const struct __sk_buff *skb,
-                                            const struct outer_headers *headers,
-                                            struct flow_entry *entry, __u64 now)
+// Returns the inner frame, or NULL if it is for the program of the other family.
+static __always_inline const struct frame *inner_frame(const struct __sk_buff *skb,
+                                                       const struct outer_headers *headers)
 {
-    if (needs_device(skb, headers)) {
-        entry->held_at = now;
-        return false;
-    }
-    return now - entry->held_at >= REORDER_HOLDOFF &&
-           now - entry->vxlan_seen_at <= TUNNEL_BYPASS_TTL;
+    const struct frame *frame = (const void *)headers + OUTER_LEN;
+
+    return is_linear(skb, frame, MIN_UDP_LEN) && frame->h_proto == bpf_htons(ETH_P_FAMILY) ? frame
+                                                                                           : NULL;
+}
+
+static __always_inline int queue_for_device(struct __sk_buff *skb, __u64 *last_tag)
+{
+    tag_as_queued(skb, last_tag, QUEUE_DEVICE);
+    return TC_ACT_UNSPEC;
+}
+
+// Lets the inner packet arrive on the VXLAN device, through the CPU's backlog queue.
+static __always_inline int decapsulate_to_backlog(struct __sk_buff *skb, const struct frame *frame,
+                                                  __u32 tunnel_ifindex, __u64 *last_tag)
+{
+    struct macs macs __aligned(4);
+
+    copy32(&macs, &frame->macs, sizeof(macs));
+    if (!remove_outer_headers(skb))
+        return queue_for_device(skb, last_tag);
+    bpf_skb_store_bytes(skb, 0, &macs, sizeof(macs), 0);
+    // The device has only one queue.
+    skb->queue_mapping = 0;
+    tag_as_queued(skb, last_tag, QUEUE_BACKLOG);
+    return (int)bpf_redirect(tunnel_ifindex, BPF_F_INGRESS);
 }

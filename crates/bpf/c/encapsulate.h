@@ -1,21 +1,23 @@
 // Encapsulates small packets and redirects them to the uplink, bypassing the VXLAN device.
 //
-// The outer headers are learned from the slow path too. forward() passes a packet to the VXLAN
-// device and leaves a per-CPU departure record; learn_outer() then sees the encapsulated packet on
-// the uplink. So nothing is learned if the host encrypts, marks, drops or redirects the outer
-// packets.
+// The outer headers are learned for each peer. While they are not current, a packet enters the
+// VXLAN device and leaves a per-CPU departure record; learn_outer() then sees the encapsulated
+// packet on the uplink. So nothing is learned if the host encrypts, marks, drops or redirects the
+// outer packets.
 #pragma once
 
-#include "tunnel.h"
+#include "peers.h"
+#include "source_port.h"
 
 // Describes the packet to the NIC as the VXLAN device does.
 #define ENCAP_FLAGS                                                                                \
     (BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH |    \
      BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN))
 
-static __always_inline bool may_bypass_device(const struct __sk_buff *skb,
-                                              const struct frame *frame)
+static __always_inline bool may_bypass_device(const struct __sk_buff *skb)
 {
+    const struct frame *frame = skb_data(skb);
+
     // ECN bits would have to be copied to the outer header.
     return state.tunnel_ifindex && !skb->gso_size && skb->len <= CONFIG(max_bypass_len) &&
            is_linear(skb, frame, L4_OFFSET) && !has_ecn_bits(frame);
@@ -33,8 +35,8 @@ static __always_inline __sum16 ip_checksum(const void *header)
 }
 
 // Writes the outer headers and the inner Ethernet header to a packet that has room for them.
-static __always_inline void write_outer_headers(struct __sk_buff *skb, const struct flow *flow,
-                                                const struct outer *learned)
+static __always_inline void write_outer_headers(struct __sk_buff *skb, const struct outer *learned,
+                                                __be16 sport, const struct macs *inner_macs)
 {
     struct {
         // Aligns the outer IP header and the inner MACs.
@@ -58,61 +60,79 @@ static __always_inline void write_outer_headers(struct __sk_buff *skb, const str
     outer->ip.protocol = IPPROTO_UDP;
     outer->ip.check = 0;
     outer->ip.saddr = learned->saddr;
-    outer->ip.daddr = remote_address(flow);
-    outer->udp.source = learned->sport;
+    outer->ip.daddr = learned->daddr;
+    outer->udp.source = sport;
     outer->udp.dest = bpf_htons(CONFIG(vxlan_port));
     outer->udp.len = length_from(skb, offsetof(struct outer_headers, udp));
     outer->udp.check = 0;
     outer->vx_flags = bpf_htonl(VXLAN_HF_VNI);
     outer->vx_vni = vni_field();
-    copy32(&head.macs, &flow->macs, sizeof(head.macs));
+    copy32(&head.macs, inner_macs, sizeof(head.macs));
     head.h_proto = bpf_htons(ETH_P_FAMILY);
     outer->ip.check = ip_checksum((const void *)outer + ETH_HLEN);
     bpf_skb_store_bytes(skb, 0, outer, OUTER_LEN + ETH_HLEN, 0);
 }
 
-// Lets learn_outer() recognize the packet once the VXLAN device has encapsulated it.
-static __always_inline void record_departure(struct __sk_buff *skb, const struct frame *frame,
-                                             const struct flow *flow, __u32 flow_index)
+// Encapsulates a packet for the peer `daddr`, and returns the uplink's ifindex. Returns 0, without
+// changing the packet, if it needs the VXLAN device.
+static __always_inline __u32 encapsulate(struct __sk_buff *skb, __be32 daddr,
+                                         const struct macs *inner_macs, __u64 now)
 {
-    __u32 csum_offset = l4_protocol(frame) == IPPROTO_UDP ? offsetof(struct frame, udp.check)
-                                                          : offsetof(struct frame, tcp.check);
-    __sum16 csum = 0;
+    const struct peer *peer = lookup_peer(daddr);
+    struct outer outer;
 
-    if (bpf_skb_load_bytes(skb, csum_offset, &csum, sizeof(csum)))
-        return;
-    struct cpu_records *records = lookup_records();
-    if (!records)
-        return;
-    records->last_departure.flow_hash = flow->hash;
-    records->last_departure.flow_index = flow_index;
-    records->last_departure.len = skb->len;
-    records->last_departure.csum_offset = csum_offset;
-    records->last_departure.csum = csum;
+    if (!peer || !read_outer(peer, daddr, now, TUNNEL_BYPASS_TTL, &outer))
+        return 0;
+    __be16 sport = tunnel_source_port(bpf_get_hash_recalc(skb));
+    // The helper fails if the pod has already encapsulated the packet.
+    if (!sport || bpf_skb_adjust_room(skb, OUTER_LEN, BPF_ADJ_ROOM_MAC, ENCAP_FLAGS))
+        return 0;
+    write_outer_headers(skb, &outer, sport, inner_macs);
+    // As after the device, the hash must select the NIC's queue, not the queue of arrival.
+    skb->queue_mapping = 0;
+    return outer.ifindex;
 }
 
-// Encapsulates a packet of a flow into an IPv4 tunnel, and returns the uplink's ifindex in
-// `uplink`. Returns false if the packet needs the VXLAN device. A nonzero `sport` replaces the
-// learned source port.
-static __always_inline bool try_encapsulate(struct __sk_buff *skb, const struct flow_entry *entry,
-                                            __u32 flow_index, const struct flow *flow, __u64 now,
-                                            __be16 sport, __u32 *uplink)
+// Lets learn_outer() recognize the packet once the VXLAN device has encapsulated it.
+static __always_inline void record_departure(struct __sk_buff *skb, __be32 daddr)
+{
+    struct cpu_records *records = lookup_records();
+
+    if (!records)
+        return;
+    records->last_departure.daddr = daddr;
+    records->last_departure.skb_hash = bpf_get_hash_recalc(skb);
+    records->last_departure.len = skb->len;
+}
+
+// Returns whether the packet has CHECKSUM_COMPLETE, which would be wrong after encapsulation.
+static __always_inline bool has_checksum_complete(struct __sk_buff *skb)
+{
+    return bpf_csum_update(skb, 0) >= 0;
+}
+
+// Handles a packet that is about to enter the VXLAN device, and returns its verdict.
+static __always_inline int bypass_or_enter_device(struct __sk_buff *skb)
 {
     const struct frame *frame = skb_data(skb);
-    struct flow_outer learned;
+    struct bpf_tunnel_key key __aligned(8);
+    struct macs macs __aligned(4);
 
-    if (!may_bypass_device(skb, frame))
-        return false;
-    if (now - read_outer(entry, flow->hash, &learned) > TUNNEL_BYPASS_TTL) {
-        record_departure(skb, frame, flow, flow_index);
-        return false;
-    }
-    // This fails, without changing the packet, if the pod has already encapsulated it.
-    if (bpf_skb_adjust_room(skb, OUTER_LEN, BPF_ADJ_ROOM_MAC, ENCAP_FLAGS))
-        return false;
-    if (sport)
-        learned.outer.sport = sport;
-    write_outer_headers(skb, flow, &learned.outer);
-    *uplink = learned.outer.ifindex;
-    return true;
+    // The host may route or filter the outer packet by its mark or priority. The tunnel probes have
+    // a priority, so they always meet the sender's firewall.
+    if (skb->mark || skb->priority || !is_linear(skb, frame, L4_OFFSET) ||
+        (l4_protocol(frame) != IPPROTO_TCP && l4_protocol(frame) != IPPROTO_UDP) ||
+        !may_bypass_device(skb))
+        return TC_ACT_UNSPEC;
+    copy32(&macs, &frame->macs, sizeof(macs));
+    keep_on_stack(&macs);
+    // Packets on a detour have another VNI.
+    if (!get_tunnel_key(skb, &key, 0) || key.tunnel_id != CONFIG(vni) || has_checksum_complete(skb))
+        return TC_ACT_UNSPEC;
+    __be32 daddr = bpf_htonl(key.local_ipv4);
+    __u32 uplink = encapsulate(skb, daddr, &macs, bpf_ktime_get_coarse_ns());
+    if (uplink)
+        return (int)bpf_redirect(uplink, 0);
+    record_departure(skb, daddr);
+    return TC_ACT_UNSPEC;
 }

@@ -10,8 +10,8 @@
 // forward() keeps a per-CPU arrival record of the last packet that it passed to the slow path, and
 // the learning programs compare the outgoing packet with that record.
 //
-// learn_outer() and decapsulate() run on the uplink, and let small packets bypass the VXLAN device
-// as well.
+// Small packets bypass the VXLAN device on both paths. forward() and learn_tunnel() encapsulate
+// them with the headers that learn_outer() has seen on the uplink, and decapsulate() receives them.
 
 #include "decapsulate.c"
 #include "forward.c"

@@ -10,13 +10,13 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
     __u8 tcp_flags;
     __u64 now;
 
+    record_tunnel_arrival(skb);
     if (!parse_frame(skb, frame, skb->ifindex, &flow.key, &tcp_flags))
         return pass_without_arrival();
-    __u64 key_hash = hash_key(&flow.key);
-    struct flow_entry *entry = find_valid_flow(&flow, key_hash, tcp_flags, &now);
+    struct flow_entry *entry = find_valid_flow(&flow, hash_key(&flow.key), tcp_flags, &now);
     if (!entry || !may_forward_busy(skb, frame, entry, &flow))
         return pass_with_arrival(skb, frame, &flow.key);
     if (!count_and_rewrite(skb, frame, entry, &flow))
         return TC_ACT_SHOT;
-    return transmit(skb, entry, key_hash, &flow, now, 0);
+    return transmit(skb, &flow, now);
 }

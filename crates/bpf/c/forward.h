@@ -2,6 +2,7 @@
 #pragma once
 
 #include "encapsulate.h"
+#include "receive_queues.h"
 
 // Packets above the MTU of the tunnel, or of the pods, take the slow path, which fragments them or
 // replies with ICMP "too big". (The bpf_check_mtu helper is only for GPL programs.)
@@ -111,21 +112,16 @@ static __always_inline struct flow_entry *find_valid_flow(struct flow *flow, __u
     return read_flow(entry, key_hash, flow, now) ? entry : NULL;
 }
 
-// Sends a packet whose headers have been rewritten to the flow's next hop. `outer_sport` is as for
-// try_encapsulate().
-static __always_inline int transmit(struct __sk_buff *skb, struct flow_entry *entry, __u64 key_hash,
-                                    const struct flow *flow, __u64 now, __be16 outer_sport)
+// Sends a packet whose headers have been rewritten to the flow's next hop.
+static __always_inline int transmit(struct __sk_buff *skb, const struct flow *flow, __u64 now)
 {
-    __u32 uplink;
-
-    if (flow->next_hop == NEXT_HOP_POD) {
-        // Several CPUs may share the entry, so write to it only when the clock has advanced.
-        if (entry->vxlan_seen_at != now)
-            entry->vxlan_seen_at = now;
+    if (flow->next_hop == NEXT_HOP_POD)
         return deliver_to_pod(skb, flow);
+    if (flow->next_hop == NEXT_HOP_TUNNEL4 && may_bypass_device(skb)) {
+        __u32 uplink = encapsulate(skb, bpf_htonl(flow->remote[0]), &flow->macs, now);
+
+        if (uplink)
+            return (int)bpf_redirect(uplink, 0);
     }
-    if (flow->next_hop == NEXT_HOP_TUNNEL4 &&
-        try_encapsulate(skb, entry, slot_index(key_hash), flow, now, outer_sport, &uplink))
-        return (int)bpf_redirect(uplink, 0);
     return send_to_vxlan_device(skb, flow);
 }

@@ -1,7 +1,7 @@
 // Learns flows from the packets that leave the slow path.
 #pragma once
 
-#include "flow.h"
+#include "tunnel.h"
 
 // The kind of device on which a learning program runs.
 enum side {
@@ -44,20 +44,15 @@ static __always_inline bool find_arrival(const struct __sk_buff *skb, const stru
 // Returns the next hop of a packet that enters the tunnel, and stores its remote endpoint.
 static __always_inline enum next_hop read_tunnel_key(struct __sk_buff *skb, struct flow *flow)
 {
-    // Without CAP_PERFMON, some verifiers do not see that the helper initializes the key.
-    struct bpf_tunnel_key key __aligned(8) = {};
-    const __u32 size = offsetofend(struct bpf_tunnel_key, local_ipv6);
+    struct bpf_tunnel_key key __aligned(8);
     enum next_hop next_hop;
 
-    // The helper only succeeds if the flags match the family of the tunnel, so try both. Linux
-    // before 5.19 does not report the endpoint at all.
-    if (!bpf_skb_get_tunnel_key(skb, &key, size, 0))
+    if (get_tunnel_key(skb, &key, 0))
         next_hop = NEXT_HOP_TUNNEL4;
-    else if (!bpf_skb_get_tunnel_key(skb, &key, size, BPF_F_TUNINFO_IPV6))
+    else if (get_tunnel_key(skb, &key, BPF_F_TUNINFO_IPV6))
         next_hop = NEXT_HOP_TUNNEL6;
     else
         return NEXT_HOP_ROUTED;
-    // The helper names the fields for a received packet, so "local" is the destination.
     copy32(flow->remote, key.local_ipv6, sizeof(flow->remote));
     // Packets on a detour have a different VNI than forward() would give them.
     return key.tunnel_id == CONFIG(vni) ? next_hop : NEXT_HOP_ROUTED;

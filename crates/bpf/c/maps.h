@@ -18,10 +18,16 @@ struct state {
     __u64 tunnel_mtu;
     // When a flow was last learned.
     __u64 last_learned;
-    // The ifindex of the VXLAN device while packets may bypass it, otherwise 0.
+    // The ifindex of the VXLAN device while the programs on the uplink may forward packets,
+    // otherwise 0.
     __u64 tunnel_ifindex;
     // The smallest MTU of the pods on this node.
     __u64 pod_mtu;
+    // The range of the VXLAN device's UDP source ports. If both are 0, no packet bypasses it.
+    __u64 min_source_port;
+    __u64 max_source_port;
+    // An `enum port_range_kind`, which the programs learn. See source_port.h.
+    __u64 port_range_kind;
 };
 
 // The only value of the map `weft_state`, which both families use.
@@ -71,34 +77,14 @@ struct flow {
     __u64 hash;
 };
 
-// The fields of the outer headers that are learned on the uplink.
-struct outer {
-    struct macs macs;
-    __be32 saddr;
-    __u32 ifindex;
-    __be16 sport;
-    __u16 padding;
-} __aligned(8);
-
 struct flow_entry {
     struct flow flow;
     union {
-        // For a flow into the tunnel.
-        struct outer outer;
         // For a flow out of the uplink: the segment_len() of the packet that it was learned from.
         __u64 max_segment_len;
-        // For a flow to a pod.
-        struct {
-            // The time of the last packet that only the VXLAN device may decapsulate.
-            __u64 held_at;
-            // The highest large_datagram_len() that the slow path has delivered to the pod.
-            __u64 max_datagram_len;
-        };
+        // For a flow to a pod: the highest large_datagram_len() that the slow path has delivered.
+        __u64 max_datagram_len;
     };
-    // When a packet last passed through the VXLAN device. For a flow into the tunnel, the time is
-    // XORed with outer_hash(), so it does not decode to a recent time if `outer` is partially
-    // written or belongs to another flow.
-    __u64 vxlan_seen_at;
     // The bytes that took the fast path, counted as conntrack would.
     __u64 bytes;
 };
@@ -121,15 +107,13 @@ struct arrival {
     struct tuple key;
 };
 
-// The last packet that forward() passed to the VXLAN device.
+// The last small packet that entered the VXLAN device.
 struct departure {
-    __u64 flow_hash;
-    __u32 flow_index;
-    // The length of the frame, or 0 if there is no record.
-    __u32 len;
-    // The frame offset and the value of the TCP or UDP checksum.
-    __u32 csum_offset;
-    __sum16 csum;
+    // The peer's address.
+    __be32 daddr;
+    __u32 skb_hash;
+    // The length of the inner frame, or 0 if there is no record.
+    __u64 len;
 };
 
 struct cpu_records {

@@ -3,8 +3,8 @@
 
 #include "flow.h"
 
-// Time for which a flow bypasses the VXLAN device after one of its packets has passed through it.
-// It is short so that routes, neighbors and the host firewall apply to the outer packets almost
+// Time for which the packets to or from a peer bypass the VXLAN device after one has passed through
+// it. It is short so that routes, neighbors and the host firewall apply to the outer packets almost
 // immediately, and so that the rules that track which tunnels are in use see enough packets.
 #define TUNNEL_BYPASS_TTL (50 * NSEC_PER_MSEC)
 
@@ -52,29 +52,13 @@ static __always_inline bool is_tunnel_packet(const struct outer_headers *headers
            OUTER_WORD(headers, vx_vni) == vni_field();
 }
 
-static __always_inline __be32 remote_address(const struct flow *flow)
+// Reads the tunnel key of a packet on the VXLAN device. Fails unless `flags` match the family of
+// the tunnel, and before Linux 5.19. The fields are named for a received packet, so "local" is the
+// destination.
+static __always_inline bool get_tunnel_key(struct __sk_buff *skb, struct bpf_tunnel_key *key,
+                                           __u64 flags)
 {
-    return bpf_htonl(flow->remote[0]);
-}
-
-// The learned outer header fields, with the hash of the flow for which they were learned.
-struct flow_outer {
-    __u64 flow_hash;
-    struct outer outer;
-};
-
-static __always_inline __u64 outer_hash(struct flow_outer *learned)
-{
-    keep_on_stack(learned);
-    return hash64(learned, sizeof(*learned));
-}
-
-// Copies an entry's outer header fields, and returns the time at which they were learned. The time
-// is arbitrary unless they are complete and were learned for the flow with this hash.
-static __always_inline __u64 read_outer(const struct flow_entry *entry, __u64 hash,
-                                        struct flow_outer *learned)
-{
-    learned->flow_hash = hash;
-    copy64(&learned->outer, &entry->outer, sizeof(learned->outer));
-    return outer_hash(learned) ^ entry->vxlan_seen_at;
+    // Without CAP_PERFMON, some verifiers do not see that the helper initializes the key.
+    __builtin_memset(__builtin_assume_aligned(key, 8), 0, sizeof(*key));
+    return !bpf_skb_get_tunnel_key(skb, key, offsetofend(struct bpf_tunnel_key, local_ipv6), flags);
 }

@@ -27,6 +27,8 @@ pub(crate) const PART_OPTIONAL: u16 = 1 << 8;
 /// Maximum number of eBPF maps, programs and links that are loaded together as one [`Bundle`].
 pub(crate) const MAX_DESCRIPTORS: usize = 32;
 pub(crate) const MAX_BUNDLE_BYTES: usize = 512 << 10;
+/// The size of the largest bundle that the plugins of earlier releases read.
+pub(crate) const MAX_COMPATIBLE_BYTES: usize = 64 << 10;
 
 /// The definition of an array map.
 pub(crate) struct MapSpec {
@@ -63,7 +65,8 @@ pub(crate) enum TcxHook {
 #[derive(Default)]
 pub(crate) struct Bundle {
     parts: Writer,
-    btf_references: Writer,
+    /// For each map and program: its index and BTF type IDs, and its line info.
+    btf_references: Vec<(Vec<u8>, Vec<u8>)>,
     count: u32,
 }
 
@@ -92,17 +95,27 @@ impl Bundle {
         device: u32,
         hook: TcxHook,
     ) {
-        // With line info, the default bundle would exceed what the plugins of earlier releases read.
-        let program = &ProgramSpec { line_info: &[], ..*program };
         let program = self.add_code(PART_PROGRAM | PART_OPTIONAL, name, program);
         let fields = [program, device, hook as u32].map(u32::to_ne_bytes);
         self.add(PART_LINK | PART_OPTIONAL, fields.as_flattened());
     }
 
-    /// Returns the encoded bundle. `btf` has the types that the maps and programs refer to.
+    /// Returns the encoded bundle. `btf` has the types that the maps and programs refer to. Omits
+    /// the line info of some programs if that keeps the bundle within [`MAX_COMPATIBLE_BYTES`].
     pub(crate) fn finish(mut self, btf: &[u8]) -> Vec<u8> {
+        const ATTR_HEADER_LEN: usize = 4;
         self.parts.attr(PART_BTF | PART_OPTIONAL, btf);
-        [self.parts.bytes(), self.btf_references.bytes()].concat()
+        let references = self.btf_references.iter().map(|(ids, _)| ATTR_HEADER_LEN + ids.len());
+        let min_len = self.parts.bytes().len() + references.sum::<usize>();
+        let mut spare = MAX_COMPATIBLE_BYTES.checked_sub(min_len).unwrap_or(usize::MAX);
+        for (mut payload, line_info) in self.btf_references {
+            if line_info.len() <= spare {
+                spare -= line_info.len();
+                payload.extend(line_info);
+            }
+            self.parts.attr(PART_BTF_REFERENCES | PART_OPTIONAL, &payload);
+        }
+        self.parts.bytes().to_vec()
     }
 
     fn add_code(&mut self, kind: u16, name: &str, program: &ProgramSpec<'_>) -> u32 {
@@ -112,8 +125,8 @@ impl Bundle {
 
     /// Records the BTF type IDs and line info of the map or program that is added next.
     fn add_btf_references(&mut self, types: &[u8], line_info: &[u8]) {
-        let references = [&self.count.to_ne_bytes(), types, line_info].concat();
-        self.btf_references.attr(PART_BTF_REFERENCES | PART_OPTIONAL, &references);
+        let ids = [&self.count.to_ne_bytes(), types].concat();
+        self.btf_references.push((ids, line_info.to_vec()));
     }
 
     fn add(&mut self, kind: u16, part: &[u8]) -> u32 {

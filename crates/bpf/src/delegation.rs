@@ -19,19 +19,18 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, UnixAddr, 
 use weft_netlink::codec::{attr, attrs, text, u32_at};
 use weft_proto::names::{BPF_REQUEST_FILE, BPF_SOCKET_FILE};
 
-use crate::bundle::{MAX_BUNDLE_BYTES, MAX_DESCRIPTORS, PART_BTF, PART_OPTIONAL};
+use crate::bundle::{
+    MAX_BUNDLE_BYTES, MAX_COMPATIBLE_BYTES, MAX_DESCRIPTORS, PART_BTF, PART_OPTIONAL,
+};
 use crate::loader::{LoadOutcome, MAX_LOG_BYTES, load};
 
 /// Precedes the verifier's log in a reply. No part of a bundle starts with these bytes.
 const LOG_MARKER: &[u8] = &[0; 4];
 
-/// The size of the largest bundle that the plugins of earlier releases read.
-const MAX_ECHOED_BYTES: usize = 64 << 10;
-
 /// Returns the bytes that identify a bundle in a reply: the bundle itself or, if that may not fit in
 /// a datagram, its FNV-1a hash.
 fn identify(bundle: &[u8]) -> Vec<u8> {
-    if bundle.len() <= MAX_ECHOED_BYTES {
+    if bundle.len() <= MAX_COMPATIBLE_BYTES {
         return bundle.to_vec();
     }
     let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);

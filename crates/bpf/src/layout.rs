@@ -13,8 +13,8 @@ pub const FLOW_TTL: Duration = Duration::from_secs(10);
 /// than the device costs.
 pub const MAX_BYPASS_LEN: u32 = 1024;
 
-/// Number of flow table entries. Each direction of a connection needs one. The table takes 4 MB of
-/// kernel memory for IPv4, and 5.5 MB for IPv6. The hash of a flow's key selects a single slot; if
+/// Number of flow table entries. Each direction of a connection needs one. The table takes 3 MiB of
+/// kernel memory for IPv4, and 4.5 MiB for IPv6. The hash of a flow's key selects a single slot; if
 /// that slot is in use, the flow stays on the slow path.
 pub const TABLE_ENTRIES: usize = 1 << 15;
 
@@ -30,14 +30,20 @@ pub enum StateField {
     TunnelMtu = 16,
     /// When a flow was last learned.
     LastLearned = 24,
-    /// The ifindex of the VXLAN device while packets may bypass it, otherwise 0.
+    /// The ifindex of the VXLAN device while the programs on the uplink may forward packets, otherwise 0.
     TunnelIfindex = 32,
     /// The smallest MTU of the pods on this node.
     PodMtu = 40,
+    /// The lowest UDP source port of the VXLAN device.
+    MinSourcePort = 48,
+    /// The end of its port range.
+    MaxSourcePort = 56,
+    /// Whether the kernel uses that last port. The programs learn this.
+    PortRangeKind = 64,
 }
 
 /// Size of the shared state in bytes.
-pub const STATE_SIZE: usize = 48;
+pub const STATE_SIZE: usize = 72;
 
 /// Flag in the ifindex field of a flow table key that marks a UDP flow. No real ifindex has this
 /// bit.
@@ -61,8 +67,8 @@ impl Layout {
     /// Returns the layout for an IP family.
     pub const fn of(family: Family) -> Self {
         match family {
-            Family::V4 => Self { addrs_len: 8, key_len: 16, byte_count: 112, entry_len: 120 },
-            Family::V6 => Self { addrs_len: 32, key_len: 40, byte_count: 160, entry_len: 168 },
+            Family::V4 => Self { addrs_len: 8, key_len: 16, byte_count: 88, entry_len: 96 },
+            Family::V6 => Self { addrs_len: 32, key_len: 40, byte_count: 136, entry_len: 144 },
         }
     }
 }
@@ -78,7 +84,7 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::Config;
-    use crate::programs::fastpath::{BTF, STATE, V4, V6};
+    use crate::programs::fastpath::{BTF, SHARED, V4, V6};
 
     /// Returns the name and byte offset of each member of a struct in the object's BTF. A
     /// struct that depends on the family is defined twice, first for IPv4.
@@ -122,9 +128,12 @@ pub(crate) mod tests {
             ("last_learned", StateField::LastLearned),
             ("tunnel_ifindex", StateField::TunnelIfindex),
             ("pod_mtu", StateField::PodMtu),
+            ("min_source_port", StateField::MinSourcePort),
+            ("max_source_port", StateField::MaxSourcePort),
+            ("port_range_kind", StateField::PortRangeKind),
         ];
         assert_members("state", Family::V4, &fields.map(|(name, field)| (name, field as usize)));
-        assert_eq!(STATE.value_size as usize, STATE_SIZE);
+        assert_eq!(SHARED.state.value_size as usize, STATE_SIZE);
     }
 
     #[test]

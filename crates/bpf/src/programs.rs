@@ -8,6 +8,13 @@ use crate::bundle::{Bundle, MapSpec, ProgramSpec, TcxHook};
 use crate::layout::{FLOW_TTL, MAX_BYPASS_LEN, nanoseconds};
 use crate::loader::map_reference;
 
+/// The maps that both IP families use.
+pub(crate) struct SharedMaps {
+    pub(crate) state: MapSpec,
+    peers: MapSpec,
+    queues: MapSpec,
+}
+
 /// The maps and programs of one IP family.
 pub(crate) struct FamilyObjects {
     pub(crate) flows: MapSpec,
@@ -26,7 +33,7 @@ pub(crate) struct TableObjects {
     export: ProgramSpec<'static>,
 }
 
-// Defines `CONSTANTS`, and the modules `fastpath` and `first_packet` with `BTF`, `STATE`, `V4` and
+// Defines `CONSTANTS`, and the modules `fastpath` and `first_packet` with `BTF`, `SHARED`, `V4` and
 // `V6`. The second also has `TABLE_V4` and `TABLE_V6`.
 include!(concat!(env!("OUT_DIR"), "/object.rs"));
 
@@ -69,22 +76,25 @@ impl Config {
     }
 }
 
-/// Builds the bundle of all eBPF maps and programs of the fast path. Its order is: the shared
-/// state, two maps and three programs for each family, then the programs for the uplink. With
+/// Builds the bundle of all eBPF maps and programs of the fast path. Its order is: three shared
+/// maps, two maps and three programs for each family, then the programs for the uplink. With
 /// `first_packet`, the two maps of the connection table and their export program follow each
 /// family's first two maps.
 pub fn build_bundle(config: Config) -> Vec<u8> {
     let (mut bundle, mut families) = (Bundle::default(), Vec::new());
-    let (btf, state, by_family) = if config.first_packet {
-        (first_packet::BTF, first_packet::STATE, [&first_packet::V4, &first_packet::V6])
+    let (btf, shared, by_family) = if config.first_packet {
+        (first_packet::BTF, first_packet::SHARED, [&first_packet::V4, &first_packet::V6])
     } else {
-        (fastpath::BTF, fastpath::STATE, [&fastpath::V4, &fastpath::V6])
+        (fastpath::BTF, fastpath::SHARED, [&fastpath::V4, &fastpath::V6])
     };
-    let state = bundle.add_map("weft_state", &state);
+    let state = bundle.add_map("weft_state", &shared.state);
+    let peers = bundle.add_map("weft_peers", &shared.peers);
+    let queues = bundle.add_map("weft_queues", &shared.queues);
     for family in config.families() {
         let objects = by_family[usize::from(family.is_ipv6())];
         let flows = bundle.add_map("weft_flows", &objects.flows);
-        let mut maps = vec![state, flows, bundle.add_map("weft_arrival", &objects.records)];
+        let records = bundle.add_map("weft_arrival", &objects.records);
+        let mut maps = vec![state, peers, queues, flows, records];
         if config.first_packet {
             let table =
                 if family.is_ipv6() { &first_packet::TABLE_V6 } else { &first_packet::TABLE_V4 };

@@ -3,21 +3,10 @@
 #include "apply.h"
 #include "external.h"
 
-// Returns whether the packet may skip the VXLAN device. `back` is the entry of its replies.
-static __always_inline bool may_deliver(const struct __sk_buff *skb,
-                                        const struct outer_headers *headers,
-                                        const struct plan *plan, const struct flow_entry *back)
-{
-    return plan->flow.next_hop == NEXT_HOP_POD &&
-           may_decapsulate(skb, headers, plan->entry, plan->now) &&
-           has_symmetric_replies(headers, back, plan->now);
-}
-
-// Records a packet that does not belong to a busy flow. Returns false if it needs the VXLAN device.
-static __always_inline bool track_packet(struct __sk_buff *skb, const struct outer_headers *headers,
+// Records a packet that does not belong to a busy flow. Returns false if it needs the slow path.
+static __always_inline bool track_packet(struct __sk_buff *skb, const struct frame *frame,
                                          __u32 tunnel_ifindex, struct plan *plan)
 {
-    const struct frame *frame = (const void *)headers + OUTER_LEN;
     struct control *control = lookup_control();
 
     if (!control)
@@ -25,7 +14,7 @@ static __always_inline bool track_packet(struct __sk_buff *skb, const struct out
     init_plan(skb, frame, OUTER_LEN, plan);
     enum action action = make_plan(control, tunnel_ifindex, plan);
     return (action == ACTION_FORWARD || action == ACTION_ADD) &&
-           may_deliver(skb, headers, plan, find_return_path(plan)) &&
+           plan->flow.next_hop == NEXT_HOP_POD &&
            record_packet(control, plan, action, skb->len - OUTER_LEN - ETH_HLEN) == ACTION_FORWARD;
 }
 
@@ -41,16 +30,21 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     const struct outer_headers *headers = pull_tunnel_packet(skb, TCP_HEADERS_LEN);
     if (!headers)
         return forward_external(skb, &plan.flow);
-    const struct frame *frame = (const void *)headers + OUTER_LEN;
-    if (!parse_frame(skb, frame, tunnel_ifindex, &plan.flow.key, &tcp_flags) ||
-        hop_limit(frame) <= 1)
+    const struct frame *frame = inner_frame(skb, headers);
+    __u64 *last_tag = lookup_last_tag();
+    if (!frame || !last_tag)
         return TC_ACT_UNSPEC;
-    plan.entry = find_valid_flow(&plan.flow, hash_key(&plan.flow.key), tcp_flags, &plan.now);
-    struct flow_entry *busy = plan.entry;
-    if (!(busy ? may_deliver(skb, headers, &plan, find_reply_entry(&plan.flow))
-               : track_packet(skb, headers, tunnel_ifindex, &plan)) ||
-        !remove_outer_headers(skb))
-        return TC_ACT_UNSPEC;
+    if (!may_decapsulate(skb, headers, *last_tag) ||
+        !parse_frame(skb, frame, tunnel_ifindex, &plan.flow.key, &tcp_flags))
+        return queue_for_device(skb, last_tag);
+    struct flow_entry *busy =
+        find_valid_flow(&plan.flow, hash_key(&plan.flow.key), tcp_flags, &plan.now);
+    if (hop_limit(frame) <= 1 || queue_of(*last_tag) != QUEUE_NONE ||
+        (busy ? plan.flow.next_hop != NEXT_HOP_POD
+              : !track_packet(skb, frame, tunnel_ifindex, &plan)))
+        return decapsulate_to_backlog(skb, frame, tunnel_ifindex, last_tag);
+    if (!remove_outer_headers(skb))
+        return queue_for_device(skb, last_tag);
 
     frame = skb_data(skb);
     if (!is_linear(skb, frame, L4_OFFSET))

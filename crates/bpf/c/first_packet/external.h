@@ -25,7 +25,8 @@ static __always_inline bool is_route_current(const struct __sk_buff *skb, const 
 // packets may need the host's IPsec policy check.
 static __always_inline bool has_cleartext_replies(const struct flow *flow, __u64 now)
 {
-    const struct flow_entry *reply = find_reply_entry(flow);
+    const struct flow_entry *reply =
+        find_reverse_entry(&flow->egress, flow->egress.ifindex | (flow->key.ifindex & UDP_BIT));
 
     return reply && reply->flow.next_hop == NEXT_HOP_UPLINK &&
            reply->flow.egress.ifindex == (flow->key.ifindex & ~UDP_BIT) &&
@@ -50,8 +51,7 @@ static __always_inline int forward_external(struct __sk_buff *skb, struct flow *
         return pass_with_arrival(skb, frame, &flow->key);
     if (!count_and_rewrite(skb, frame, entry, flow))
         return TC_ACT_SHOT;
-    // Do not bypass the VXLAN device. It discards the NIC's receive checksum, which would be wrong
-    // after encapsulation.
+    // Leave the bypass to the program on the VXLAN device, which checks for CHECKSUM_COMPLETE.
     return flow->next_hop == NEXT_HOP_POD ? deliver_to_pod(skb, flow)
                                           : send_to_vxlan_device(skb, flow);
 }

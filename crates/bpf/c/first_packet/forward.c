@@ -4,17 +4,6 @@
 #include "external.h"
 #include "unsupported.h"
 
-// Returns the port that the VXLAN device would choose, so that the connections of one path are
-// still spread over the links of the underlay and the queues of the receiver.
-static __always_inline __be16 tunnel_source_port(struct __sk_buff *skb,
-                                                 const struct control *control)
-{
-    __u32 hash = bpf_get_hash_recalc(skb);
-
-    return bpf_htons(control->first_tunnel_port +
-                     ((hash ^ hash << 16) * control->tunnel_port_count >> 32));
-}
-
 static __always_inline int pass_to_slow_path(struct __sk_buff *skb, const struct frame *frame,
                                              struct control *control, const struct plan *plan,
                                              enum action action)
@@ -49,18 +38,17 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
 {
     struct control *control = lookup_control();
     const struct frame *frame = pull_headers(skb);
-    __be16 outer_sport = 0;
     struct plan plan;
     __u8 tcp_flags;
 
     if (!control)
         return TC_ACT_UNSPEC;
+    record_tunnel_arrival(skb);
     if (!parse_frame(skb, frame, skb->ifindex, &plan.flow.key, &tcp_flags)) {
         hand_over_related(skb, control);
         return pass_without_arrival();
     }
-    plan.key_hash = hash_key(&plan.flow.key);
-    plan.entry = find_valid_flow(&plan.flow, plan.key_hash, tcp_flags, &plan.now);
+    plan.entry = find_valid_flow(&plan.flow, hash_key(&plan.flow.key), tcp_flags, &plan.now);
     if (plan.entry && may_forward_busy(skb, frame, plan.entry, &plan.flow) &&
         is_route_current(skb, frame, &plan)) {
         if (!count_and_rewrite(skb, frame, plan.entry, &plan.flow))
@@ -80,8 +68,6 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
         copy_for_agent(skb, control, &plan);
         if (!apply_nat(skb, &plan))
             return TC_ACT_SHOT;
-        if (plan.flow.next_hop == NEXT_HOP_TUNNEL4)
-            outer_sport = tunnel_source_port(skb, control);
     }
-    return transmit(skb, plan.entry, plan.key_hash, &plan.flow, plan.now, outer_sport);
+    return transmit(skb, &plan.flow, plan.now);
 }

@@ -1,6 +1,8 @@
 // The egress programs on pods' veths and on the VXLAN device, which learn paths and busy flows.
+// The one on the VXLAN device also encapsulates small packets.
 
 #include "../learn.h"
+#include "../encapsulate.h"
 #include "path.h"
 #include "totals.h"
 
@@ -168,5 +170,5 @@ int PER_FAMILY(learn_tunnel)(struct __sk_buff *skb)
 {
     learn_path(skb, SIDE_TUNNEL);
     learn_flow(skb, SIDE_TUNNEL);
-    return TC_ACT_UNSPEC;
+    return bypass_or_enter_device(skb);
 }

@@ -50,15 +50,15 @@ static __always_inline void set_path_key(struct tuple *key, const struct socket_
 
 // Copies the rest of the path whose key is in `path`, whether or not it is valid. Returns its
 // entry, or NULL if there is none or if it is partially written.
-static __always_inline struct flow_entry *read_path(struct flow *path, __u64 *key_hash)
+static __always_inline struct flow_entry *read_path(struct flow *path)
 {
-    *key_hash = hash_key(&path->key);
-    struct flow_entry *entry = find_entry(&path->key, *key_hash);
+    __u64 key_hash = hash_key(&path->key);
+    struct flow_entry *entry = find_entry(&path->key, key_hash);
     if (!entry)
         return NULL;
     copy64(&path->egress, &entry->flow.egress, sizeof(*path) - sizeof(path->key));
     keep_on_stack(path);
-    return hash_flow(path, *key_hash) == path->hash ? entry : NULL;
+    return hash_flow(path, key_hash) == path->hash ? entry : NULL;
 }
 
 static __always_inline bool admits_new_connections(const struct flow *path, __u64 now)

@@ -29,10 +29,9 @@ struct plan {
     struct segment segment;
     // What NAT changes the destination of a request, or the source of a reply, to.
     struct socket_address translated;
-    // A copy of the packet's path or busy flow, its entry, and the hash of its key.
+    // A copy of the packet's path or busy flow, and its entry.
     struct flow flow;
     struct flow_entry *entry;
-    __u64 key_hash;
     __u64 now;
     // The connection, and its status when it was looked up.
     struct connection *conn;
@@ -97,17 +96,12 @@ static __always_inline __u16 chosen_endpoint(__u32 choice)
     return choice ? (choice & TARGET_SIZE_MASK) + 1 : 0;
 }
 
-// Returns the entry of the path in the opposite direction, or NULL.
+// Returns the entry of the path for a new connection's replies, or NULL.
 static __always_inline const struct flow_entry *find_return_path(const struct plan *plan)
 {
-    __u32 ifindex = plan->flow.egress.ifindex;
     struct tuple key;
 
-    if (plan->direction == REPLY)
-        set_path_key(&key, &plan->destination, &plan->translated, ifindex, ORIGINAL,
-                     plan->status >> STATUS_ENDPOINT_SHIFT);
-    else
-        set_path_key(&key, &plan->translated, &plan->source, ifindex, REPLY, 0);
+    set_path_key(&key, &plan->translated, &plan->source, plan->flow.egress.ifindex, REPLY, 0);
     return find_entry(&key, hash_key(&key));
 }
 
@@ -160,7 +154,7 @@ static __always_inline bool admit(const struct control *control, struct plan *pl
          bpf_ntohs(plan->destination.port) >= FIRST_EPHEMERAL_PORT))
         return false;
     set_path_key(&plan->flow.key, &plan->source, &plan->destination, ifindex, ORIGINAL, 0);
-    if (!read_path(&plan->flow, &plan->key_hash) || !admits_new_connections(&plan->flow, plan->now))
+    if (!read_path(&plan->flow) || !admits_new_connections(&plan->flow, plan->now))
         return false;
     if (plan->flow.next_hop == NEXT_HOP_SERVICE) {
         __u32 target = plan->flow.remote[0];
@@ -226,7 +220,7 @@ static __always_inline enum action make_plan(const struct control *control, __u3
     __u16 endpoint = is_new ? chosen_endpoint(plan->choice) : plan->status >> STATUS_ENDPOINT_SHIFT;
     set_path_key(&plan->flow.key, &plan->source, &plan->destination, ifindex, plan->direction,
                  endpoint);
-    plan->entry = read_path(&plan->flow, &plan->key_hash);
+    plan->entry = read_path(&plan->flow);
     if (!plan->entry || plan->flow.next_hop == NEXT_HOP_SERVICE || plan->needs_clamping)
         return fallback;
     set_address(&plan->translated, plan->flow.egress.daddr, plan->flow.egress.dport,

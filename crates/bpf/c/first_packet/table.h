@@ -127,9 +127,6 @@ struct control {
     __u64 mode;
     // Nonzero if weft's service proxy is on.
     __u64 serves_services;
-    // The UDP source ports of the VXLAN device.
-    __u64 first_tunnel_port;
-    __u64 tunnel_port_count;
     // The ifindex of the bridge `weft`.
     __u64 bridge_ifindex;
     // Set when a connection is added, and cleared by the agent.

@@ -2,7 +2,6 @@
 
 use std::io::Result;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -23,8 +22,6 @@ pub(super) const HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 pub(super) enum ControlField {
     Mode,
     ServesServices,
-    FirstTunnelPort,
-    TunnelPortCount,
     BridgeIfindex,
     HasAdded,
     Requests,
@@ -124,11 +121,9 @@ impl ConnectionTable {
         self.field(ControlField::Mode).store(mode as u64, SeqCst);
     }
 
-    /// Tells the programs whether weft's service proxy is on, and the tunnel's UDP source ports.
-    pub fn configure(&self, serves_services: bool, tunnel_ports: &Range<u16>) {
+    /// Tells the programs whether weft's service proxy is on.
+    pub fn set_serves_services(&self, serves_services: bool) {
         self.field(ControlField::ServesServices).store(serves_services.into(), SeqCst);
-        self.field(ControlField::FirstTunnelPort).store(tunnel_ports.start.into(), SeqCst);
-        self.field(ControlField::TunnelPortCount).store(tunnel_ports.len() as u64, SeqCst);
     }
 
     /// Tells the programs the device on which they inject the copies of DNS responses.

@@ -32,8 +32,6 @@ fn the_maps_have_the_same_layout_in_c() {
             ("connection", "bytes", 8 + 3 * len),
             ("control", "mode", 8 * ControlField::Mode as usize),
             ("control", "serves_services", 8 * ControlField::ServesServices as usize),
-            ("control", "first_tunnel_port", 8 * ControlField::FirstTunnelPort as usize),
-            ("control", "tunnel_port_count", 8 * ControlField::TunnelPortCount as usize),
             ("control", "bridge_ifindex", 8 * ControlField::BridgeIfindex as usize),
             ("control", "has_added", 8 * ControlField::HasAdded as usize),
             ("control", "requests", 8 * ControlField::Requests as usize),

@@ -1,28 +1,66 @@
 //! The ingress program on the uplink.
 
+use crate::encapsulate_program::learn_peer;
 use crate::harness::{
-    MILLISECOND, NOW, Node, Outcome, Program, SECOND, Skb, State, TUNNEL_IFINDEX, for_each_flow,
-    for_each_tcp_flow,
+    DEVICE, MILLISECOND, NOW, Node, Outcome, Program, SECOND, Skb, State, TUNNEL_IFINDEX,
+    for_each_flow, for_each_tcp_flow,
 };
 use crate::model::{
-    EGRESS_IFINDEX, Entry, FIN, POD, Packet, ROUTED, RST, SYN, TUNNEL4, UDP, UPLINK_IFINDEX,
+    EGRESS_IFINDEX, Entry, FIN, LOCAL_NODE, POD, Packet, REMOTE_NODE, ROUTED, RST, SYN, TUNNEL4,
+    UDP,
 };
+use crate::spy::BPF_REDIRECT;
 
-/// Returns the entry of a flow from the tunnel to a pod, which has just passed the VXLAN device.
+/// The outer destination and source of the remote node's packets.
+const FROM_PEER: [[u8; 4]; 2] = [LOCAL_NODE, REMOTE_NODE];
+
+/// Returns the entry of a flow from the tunnel to a pod.
 fn inbound(packet: &Packet) -> Entry {
-    Entry { vxlan_seen_at: NOW, ..Entry::between(packet, [TUNNEL_IFINDEX, EGRESS_IFINDEX], POD) }
+    Entry::between(packet, [TUNNEL_IFINDEX, EGRESS_IFINDEX], POD)
 }
 
-/// Returns the entry of the flow's replies, which last left the uplink at `time`.
-fn outbound(packet: &Packet, time: u64) -> Entry {
-    let entry = Entry::between(&packet.reply(), [EGRESS_IFINDEX, TUNNEL_IFINDEX], TUNNEL4);
-    entry.with_outer(time, UPLINK_IFINDEX)
+/// Returns the metadata of the last queued packet, if it has this outer destination and source.
+fn last_queued(node: &Node, outer: [[u8; 4]; 2]) -> Skb {
+    let [to, from] = outer.map(|it| u32::from_be_bytes(it).to_ne_bytes());
+    let tunnel_key = Some((0, [&[0; 4][..], &to, &[0; 20], &from].concat()));
+    Skb { tunnel_key, tc_index: node.last_queue_tag(), ..Skb::default() }
 }
 
-/// Inserts both directions of the flow.
+/// Lets a packet of another flow arrive at the VXLAN device's ingress.
+fn arrive_on_device(node: &Node, packet: &Packet, skb: &Skb) {
+    let tunnel = node.get(State::TunnelIfindex);
+    node.set(State::TunnelIfindex, DEVICE.into());
+    node.run(Program::Forward, &packet.translated(1).bytes(), skb);
+    node.set(State::TunnelIfindex, tunnel);
+}
+
+/// Lets the last queued packet arrive, without a tunnel key that would accept a peer.
+fn drain_queues(node: &Node, packet: &Packet) {
+    arrive_on_device(node, packet, &Skb { tc_index: node.last_queue_tag(), ..Skb::default() });
+}
+
+fn receive(node: &Node, packet: &Packet) -> Outcome {
+    node.run(Program::Decapsulate, &received(packet).bytes(), &Skb::default())
+}
+
+/// Receives a packet that needs the VXLAN device, and returns its metadata as in [`last_queued`].
+fn queue_large_packet(node: &Node, packet: &Packet, outer: [[u8; 4]; 2]) -> Skb {
+    receive(node, &packet.translated(1).with_ip_len(1011));
+    last_queued(node, outer)
+}
+
+/// Lets a packet of the remote node pass the host's firewall and the VXLAN device at `time`.
+fn accept_peer(node: &Node, packet: &Packet, time: u64) {
+    node.set_clock(time);
+    arrive_on_device(node, packet, &queue_large_packet(node, packet, FROM_PEER));
+    node.set_clock(NOW);
+}
+
+/// Exchanges packets with the remote node, and inserts the flow.
 fn establish(node: &Node, packet: &Packet) {
+    learn_peer(node, packet, NOW);
+    accept_peer(node, packet, NOW);
     node.insert(&inbound(packet));
-    node.insert(&outbound(packet, NOW));
 }
 
 /// Returns the packet as it arrives from the remote node. The loopback device's MAC is zero.
@@ -45,6 +83,7 @@ fn assert_frame_passed(node: &Node, packet: &Packet, frame: &[u8]) {
     let before = node.slot(&packet.key(TUNNEL_IFINDEX));
     assert_eq!(node.run(Program::Decapsulate, frame, &Skb::default()), Outcome::passed(frame));
     assert_eq!(node.slot(&packet.key(TUNNEL_IFINDEX)), before);
+    drain_queues(node, packet);
 }
 
 #[track_caller]
@@ -52,29 +91,36 @@ fn assert_passed(node: &Node, packet: &Packet) {
     assert_frame_passed(node, packet, &received(packet).bytes());
 }
 
-/// Asserts that `frame` continues to the host's stack, and makes the whole flow do the same.
+/// Asserts that `frame` continues to the host's stack, and so does a packet that could overtake it.
 #[track_caller]
 fn assert_holds_flow(node: &Node, packet: &Packet, frame: &[u8], skb: &Skb) {
     establish(node, packet);
     assert_eq!(node.run(Program::Decapsulate, frame, skb), Outcome::passed(frame));
-    node.assert_entry(&held_at(packet, NOW));
     assert_passed(node, packet);
+    assert_delivered(node, packet);
 }
 
-fn held_at(packet: &Packet, time: u64) -> Entry {
-    inbound(packet).with(|it| it.outer[..8].copy_from_slice(&time.to_ne_bytes()))
+/// Asserts that the inner packet arrives unchanged on the VXLAN device, and changes no entry.
+#[track_caller]
+fn assert_slow_path(node: &Node, packet: &Packet) {
+    const BPF_F_INGRESS: u64 = 1;
+    let before = node.slot(&packet.key(TUNNEL_IFINDEX));
+    let redirect = Some([BPF_REDIRECT, TUNNEL_IFINDEX.into(), BPF_F_INGRESS]);
+    assert_eq!(
+        node.run(Program::Decapsulate, &received(packet).bytes(), &Skb::default()),
+        Outcome { redirect, ..Outcome::redirected(packet, BPF_REDIRECT, TUNNEL_IFINDEX) }
+    );
+    assert_eq!(node.slot(&packet.key(TUNNEL_IFINDEX)), before);
+    drain_queues(node, packet);
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_small_packet_is_decapsulated_counted_and_delivered() {
     for_each_flow(|node, packet| {
-        let entry = inbound(packet).with(|it| it.vxlan_seen_at -= MILLISECOND);
         establish(node, packet);
-        node.insert(&entry);
         assert_delivered(node, packet);
-        node.assert_entry(&Entry { bytes: packet.ip_len(), ..entry });
-        node.assert_entry(&outbound(packet, NOW));
+        node.assert_entry(&Entry { bytes: packet.ip_len(), ..inbound(packet) });
     });
 }
 
@@ -152,60 +198,84 @@ fn unsupported_inner_packets_pass() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn syn_fin_and_rst_pass() {
+fn syn_fin_and_rst_take_the_slow_path() {
     for_each_tcp_flow(|node, packet| {
         establish(node, packet);
         for flags in [SYN, FIN, RST] {
-            assert_passed(node, &packet.with(|it| it.tcp_flags = flags));
+            assert_slow_path(node, &packet.with(|it| it.tcp_flags = flags));
         }
     });
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_packet_whose_ttl_runs_out_passes() {
+fn a_packet_whose_ttl_runs_out_takes_the_slow_path() {
     for_each_flow(|node, packet| {
         establish(node, packet);
-        assert_passed(node, &packet.with(|it| it.ttl = 1));
+        assert_slow_path(node, &packet.with(|it| it.ttl = 1));
         assert_delivered(node, &packet.with(|it| it.ttl = 2));
     });
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn an_unknown_flow_passes() {
+fn an_unknown_flow_takes_the_slow_path() {
     for_each_flow(|node, packet| {
-        node.insert(&outbound(packet, NOW));
-        assert_passed(node, packet);
+        establish(node, &packet.translated(0));
+        assert_slow_path(node, packet);
         let other = inbound(packet).with(|it| it.key[0] ^= 1);
         node.set_slot(&packet.key(TUNNEL_IFINDEX), &other.encode());
-        assert_passed(node, packet);
+        assert_slow_path(node, packet);
     });
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_flow_with_an_invalid_entry_passes() {
+fn a_flow_with_an_invalid_entry_takes_the_slow_path() {
     for_each_flow(|node, packet| {
         let entry = inbound(packet);
         establish(node, packet);
         node.set_slot(&entry.key, &entry.encode_invalidated());
-        assert_passed(node, packet);
+        assert_slow_path(node, packet);
         node.insert(&entry.with(|it| it.learned_at = NOW - 10 * SECOND - 1));
-        assert_passed(node, packet);
+        assert_slow_path(node, packet);
         node.insert(&entry);
         node.set(State::ValidFrom, entry.learned_at);
-        assert_passed(node, packet);
+        assert_slow_path(node, packet);
     });
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_flow_that_does_not_end_at_a_pod_passes() {
+fn a_flow_that_does_not_end_at_a_pod_takes_the_slow_path() {
     for_each_flow(|node, packet| {
         establish(node, packet);
         for next_hop in [ROUTED, TUNNEL4] {
             node.insert(&Entry { next_hop, ..inbound(packet) });
+            assert_slow_path(node, packet);
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_packet_of_the_peer_must_pass_the_host_firewall_every_50_milliseconds() {
+    for_each_flow(|node, packet| {
+        establish(node, packet);
+        accept_peer(node, packet, NOW - 50 * MILLISECOND);
+        assert_delivered(node, packet);
+        accept_peer(node, packet, NOW - 50 * MILLISECOND - 1);
+        assert_passed(node, packet);
+        let queue = |outer| queue_large_packet(node, packet, outer);
+        for skb in [
+            queue([LOCAL_NODE, [192, 0, 2, 9]]),
+            queue([[192, 0, 2, 9], REMOTE_NODE]),
+            Skb { mark: 1, ..queue(FROM_PEER) },
+            // It has arrived encrypted, or on another interface.
+            Skb { tc_index: 0, ..queue(FROM_PEER) },
+        ] {
+            arrive_on_device(node, packet, &skb);
+            drain_queues(node, packet);
             assert_passed(node, packet);
         }
     });
@@ -213,13 +283,27 @@ fn a_flow_that_does_not_end_at_a_pod_passes() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_packet_must_pass_the_host_firewall_every_50_milliseconds() {
+fn a_packet_must_pass_the_host_firewall_after_a_change() {
     for_each_flow(|node, packet| {
         establish(node, packet);
-        node.insert(&inbound(packet).with(|it| it.vxlan_seen_at -= 50 * MILLISECOND));
+        accept_peer(node, packet, NOW - MILLISECOND);
         assert_delivered(node, packet);
-        node.insert(&inbound(packet).with(|it| it.vxlan_seen_at -= 50 * MILLISECOND + 1));
+        node.set(State::ValidFrom, NOW - MILLISECOND);
         assert_passed(node, packet);
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn packets_use_the_device_until_the_last_queued_one_has_left_it() {
+    for_each_flow(|node, packet| {
+        establish(node, packet);
+        for small in [packet, &packet.reply()] {
+            let [first, _second] = [(); 2].map(|()| queue_large_packet(node, packet, FROM_PEER));
+            arrive_on_device(node, packet, &first);
+            assert_passed(node, small);
+        }
+        assert_delivered(node, packet);
     });
 }
 
@@ -271,32 +355,28 @@ fn the_outer_dscp_ttl_and_df_bit_are_ignored() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_flow_is_held_for_one_second() {
+fn a_known_flow_does_not_overtake_the_backlog_queue() {
     for_each_flow(|node, packet| {
-        establish(node, packet);
-        node.insert(&held_at(packet, NOW - SECOND + 1));
-        assert_passed(node, packet);
-        node.insert(&held_at(packet, NOW - SECOND));
+        establish(node, &packet.translated(0));
+        receive(node, packet);
+        node.insert(&inbound(packet));
+        assert_slow_path(node, packet);
         assert_delivered(node, packet);
     });
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_reply_must_have_left_the_uplink_in_the_last_second() {
+fn a_packet_to_the_peer_must_have_left_the_uplink_in_the_last_second() {
     for_each_flow(|node, packet| {
         node.insert(&inbound(packet));
+        accept_peer(node, packet, NOW);
         assert_passed(node, packet);
-        let reply = outbound(packet, NOW - SECOND);
-        for unusable in [
-            outbound(packet, NOW - SECOND - 1).encode(),
-            reply.with(|it| it.outer[0] ^= 1).encode(),
-            reply.with(|it| it.key[0] ^= 1).with_outer(NOW, UPLINK_IFINDEX).encode(),
-        ] {
-            node.set_slot(&reply.key, &unusable);
-            assert_passed(node, packet);
-        }
-        node.insert(&reply);
+        learn_peer(node, packet, NOW - SECOND - 1);
+        accept_peer(node, packet, NOW);
+        assert_passed(node, packet);
+        learn_peer(node, packet, NOW - SECOND);
+        accept_peer(node, packet, NOW);
         assert_delivered(node, packet);
     });
 }
@@ -308,6 +388,9 @@ fn the_outer_addresses_must_mirror_those_of_the_replies() {
         establish(node, packet);
         for end in 0..2 {
             let outer = received(packet).with(|it| it.addresses[end][3] += 1);
+            let mut addresses = FROM_PEER;
+            addresses[1 - end][3] += 1;
+            arrive_on_device(node, packet, &queue_large_packet(node, packet, addresses));
             assert_frame_passed(node, packet, &outer.bytes());
         }
     });
@@ -318,8 +401,8 @@ fn the_outer_addresses_must_mirror_those_of_the_replies() {
 fn the_reply_of_a_service_endpoint_gets_the_address_of_the_service() {
     for_each_tcp_flow(|node, packet| {
         let translated = packet.translated(0);
+        establish(node, packet);
         node.insert(&Entry { key: packet.key(TUNNEL_IFINDEX), ..inbound(&translated) });
-        node.insert(&outbound(&translated, NOW));
         let outcome = node.run(Program::Decapsulate, &received(packet).bytes(), &Skb::default());
         assert_eq!(outcome, Outcome::delivered(&translated.routed(), EGRESS_IFINDEX));
     });

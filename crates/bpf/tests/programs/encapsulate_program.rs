@@ -1,86 +1,92 @@
 //! The sender's bypass of the VXLAN device: encapsulation, and learning the outer headers.
 
-use crate::forward_program::{forward, sent_to_vxlan};
-use crate::harness::{
-    DEVICE, MILLISECOND, NOW, Node, Outcome, Program, Skb, State, for_each_flow, for_each_tcp_flow,
-};
-use crate::model::{Entry, Packet, TUNNEL4, TUNNEL6, UPLINK_IFINDEX};
+use std::sync::atomic::Ordering::Relaxed;
+
+use weft_proto::names::VNI;
+
+use crate::forward_program::{BPF_F_TUNINFO_IPV6, forward, sent_to_vxlan};
+use crate::harness::{DEVICE, MILLISECOND, NOW, Node, Outcome, Program, Skb, State, for_each_flow};
+use crate::model::{Entry, OUTER_SOURCE_PORT, Packet, TUNNEL4, TUNNEL6};
 use crate::spy::{BPF_REDIRECT, RANDOM};
 
-/// Inserts an entry into the tunnel whose outer headers were learned at `time`.
-fn insert_with_outer(node: &Node, packet: &Packet, time: u64) -> Entry {
-    let entry = Entry::new(packet, TUNNEL4).with_outer(time, UPLINK_IFINDEX);
-    node.insert(&entry);
-    entry
+/// Returns the metadata of a packet that a route has sent to the remote node.
+fn to_peer(packet: &Packet) -> Skb {
+    Skb { tunnel_key: Some((0, Entry::new(packet, TUNNEL4).tunnel_key(VNI))), ..Skb::default() }
 }
 
 #[track_caller]
-fn assert_encapsulated(node: &Node, packet: &Packet, uplink: u32) {
-    let outer = packet.routed().encapsulated().with(|it| it.id = RANDOM.to_be());
-    assert_eq!(forward(node, packet), Outcome::redirected(&outer, BPF_REDIRECT, uplink));
-}
-
-/// Asserts that the packet goes to the VXLAN device, and leaves no departure record.
-#[track_caller]
-fn assert_not_bypassed(node: &Node, packet: &Packet, entry: &Entry) {
-    assert_eq!(forward(node, packet), sent_to_vxlan(packet, entry));
-    assert_eq!(node.departure(), [0; 24]);
-}
-
-/// Runs `learn_outer` on `frame` after `packet` has gone to the VXLAN device, and checks that it
-/// consumes the departure record. Returns the entry as it was before.
-#[track_caller]
-fn learn_outer(node: &Node, packet: &Packet, frame: &[u8], skb: &Skb) -> Entry {
-    let entry = Entry::new(packet, TUNNEL4);
-    let mut departure = packet.departure(&entry);
-    node.insert(&entry);
-    node.set_departure(&departure);
+fn assert_passes(node: &Node, program: Program, frame: &[u8], skb: &Skb) {
     let expected = Outcome { priority: skb.priority, ..Outcome::passed(frame) };
-    assert_eq!(node.run(Program::LearnOuter, frame, skb), expected);
-    departure[12..16].fill(0);
-    assert_eq!(node.departure(), departure);
-    entry
+    assert_eq!(node.run(program, frame, skb), expected);
+}
+
+/// Sends `packet` into the VXLAN device, and lets it leave the uplink as `frame`.
+#[track_caller]
+fn send_through_device(node: &Node, packet: &Packet, frame: &[u8], skb: &Skb) {
+    assert_passes(node, Program::LearnTunnel, &packet.bytes(), &to_peer(packet));
+    assert_passes(node, Program::LearnOuter, frame, skb);
+}
+
+/// Forgets all peers, and learns the remote node's outer headers at `time`, from another flow.
+pub(crate) fn learn_peer(node: &Node, packet: &Packet, time: u64) {
+    let other = packet.translated(0);
+    node.forget_peers();
+    node.set_clock(time);
+    send_through_device(node, &other, &other.encapsulated().bytes(), &Skb::default());
+    node.set_clock(NOW);
+}
+
+/// Asserts that the packet bypasses the device, both on the fast path and on the slow path.
+#[track_caller]
+fn assert_encapsulated(node: &Node, packet: &Packet) {
+    let outer = packet.routed().encapsulated().with(|it| it.id = RANDOM.to_be());
+    let expected = Outcome::redirected(&outer, BPF_REDIRECT, DEVICE);
+    assert_eq!(
+        node.run(Program::LearnTunnel, &packet.routed().bytes(), &to_peer(packet)),
+        expected
+    );
+    let entry = Entry::new(packet, TUNNEL4);
+    node.insert(&entry);
+    assert_eq!(forward(node, packet), expected);
+    node.assert_entry(&Entry { bytes: packet.ip_len(), ..entry });
+}
+
+/// Asserts that the packet enters the device, both on the fast path and on the slow path.
+#[track_caller]
+fn assert_not_bypassed_with(node: &Node, packet: &Packet, entry: &Entry, skb: &Skb) {
+    node.insert(entry);
+    let from_pod = Skb { tunnel_key: None, ..skb.clone() };
+    assert_eq!(
+        node.run(Program::Forward, &packet.bytes(), &from_pod),
+        sent_to_vxlan(packet, entry)
+    );
+    assert_passes(node, Program::LearnTunnel, &packet.bytes(), skb);
 }
 
 #[track_caller]
-fn assert_outer_not_learned(node: &Node, packet: &Packet, frame: &[u8]) {
-    node.assert_entry(&learn_outer(node, packet, frame, &Skb::default()));
+fn assert_not_bypassed(node: &Node, packet: &Packet) {
+    assert_not_bypassed_with(node, packet, &Entry::new(packet, TUNNEL4), &to_peer(packet));
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_small_packet_is_encapsulated_and_sent_to_the_uplink() {
+fn the_outer_headers_of_one_flow_serve_the_others_for_50_milliseconds() {
     for_each_flow(|node, packet| {
-        let entry = insert_with_outer(node, packet, NOW);
-        assert_encapsulated(node, packet, UPLINK_IFINDEX);
-        node.assert_entry(&Entry { bytes: packet.ip_len(), ..entry });
-        assert_eq!(node.departure(), [0; 24]);
+        assert_not_bypassed(node, packet);
+        learn_peer(node, packet, NOW - 50 * MILLISECOND);
+        assert_encapsulated(node, packet);
+        learn_peer(node, packet, NOW - 50 * MILLISECOND - 1);
+        assert_not_bypassed(node, packet);
     });
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn the_outer_headers_are_learned_from_the_vxlan_device_and_then_used() {
+fn a_change_on_the_host_invalidates_the_outer_headers() {
     for_each_flow(|node, packet| {
-        let entry = Entry::new(packet, TUNNEL4);
-        node.insert(&entry);
-        assert_eq!(forward(node, packet), sent_to_vxlan(packet, &entry));
-        assert_eq!(node.departure(), packet.departure(&entry));
-        node.run(Program::LearnOuter, &packet.routed().encapsulated().bytes(), &Skb::default());
-        node.assert_entry(&Entry { bytes: packet.ip_len(), ..entry.with_outer(NOW, DEVICE) });
-        assert_encapsulated(node, packet, DEVICE);
-    });
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "needs root")]
-fn the_outer_headers_expire_after_50_milliseconds() {
-    for_each_flow(|node, packet| {
-        insert_with_outer(node, packet, NOW - 50 * MILLISECOND);
-        assert_encapsulated(node, packet, UPLINK_IFINDEX);
-        let entry = insert_with_outer(node, packet, NOW - 50 * MILLISECOND - 1);
-        assert_eq!(forward(node, packet), sent_to_vxlan(packet, &entry));
-        assert_eq!(node.departure(), packet.departure(&entry));
+        learn_peer(node, packet, NOW - MILLISECOND);
+        node.set(State::ValidFrom, NOW - MILLISECOND);
+        assert_passes(node, Program::LearnTunnel, &packet.bytes(), &to_peer(packet));
     });
 }
 
@@ -88,12 +94,23 @@ fn the_outer_headers_expire_after_50_milliseconds() {
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn partially_written_or_foreign_outer_headers_are_not_used() {
     for_each_flow(|node, packet| {
-        let entry = insert_with_outer(node, packet, NOW);
-        let torn = (0..24).map(|at| entry.with(|it| it.outer[at] ^= 1));
-        for entry in torn.chain([entry.with(|it| it.learned_at += 1)]) {
-            node.insert(&entry);
-            assert_eq!(forward(node, packet), sent_to_vxlan(packet, &entry));
+        learn_peer(node, packet, NOW);
+        let slots = node.peers.words().chunks(5);
+        let learned = slots.clone().find(|slot| slot[3].load(Relaxed) != 0).unwrap();
+        for byte in 0..24 {
+            let flip = || learned[byte / 8].fetch_xor(1 << (byte % 8 * 8), Relaxed);
+            flip();
+            assert_not_bypassed(node, packet);
+            flip();
         }
+        // Every other peer now finds these headers in its slot.
+        for (to, from) in slots.flat_map(|slot| slot.iter().zip(learned)) {
+            to.store(from.load(Relaxed), Relaxed);
+        }
+        assert_encapsulated(node, packet);
+        let entry = Entry::new(packet, TUNNEL4).with(|it| it.remote[0] += 1);
+        let skb = Skb { tunnel_key: Some((0, entry.tunnel_key(VNI))), ..Skb::default() };
+        assert_not_bypassed_with(node, packet, &entry, &skb);
     });
 }
 
@@ -101,8 +118,9 @@ fn partially_written_or_foreign_outer_headers_are_not_used() {
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn nothing_is_encapsulated_while_the_bypass_is_off() {
     for_each_flow(|node, packet| {
+        learn_peer(node, packet, NOW);
         node.set(State::TunnelIfindex, 0);
-        assert_not_bypassed(node, packet, &insert_with_outer(node, packet, NOW));
+        assert_not_bypassed(node, packet);
     });
 }
 
@@ -110,32 +128,22 @@ fn nothing_is_encapsulated_while_the_bypass_is_off() {
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn nothing_is_encapsulated_for_an_ipv6_underlay() {
     for_each_flow(|node, packet| {
-        let entry = Entry::new(packet, TUNNEL6).with_outer(NOW, UPLINK_IFINDEX);
-        node.insert(&entry);
-        assert_not_bypassed(node, packet, &entry);
+        learn_peer(node, packet, NOW);
+        let entry = Entry { next_hop: TUNNEL6, ..Entry::new(packet, TUNNEL4) };
+        let tunnel_key = Some((BPF_F_TUNINFO_IPV6, entry.tunnel_key(VNI)));
+        assert_not_bypassed_with(node, packet, &entry, &Skb { tunnel_key, ..Skb::default() });
     });
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_frame_above_1024_bytes_uses_the_vxlan_device() {
+fn a_frame_above_1024_bytes_or_with_gso_uses_the_vxlan_device() {
     for_each_flow(|node, packet| {
-        let entry = insert_with_outer(node, packet, NOW);
-        assert_encapsulated(node, &packet.with_ip_len(1010), UPLINK_IFINDEX);
-        assert_not_bypassed(node, &packet.with_ip_len(1011), &entry);
-    });
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_gso_packet_uses_the_vxlan_device() {
-    for_each_flow(|node, packet| {
-        let entry = insert_with_outer(node, packet, NOW);
-        let skb = Skb { gso_size: 20, ..Skb::default() };
-        assert_eq!(
-            node.run(Program::Forward, &packet.bytes(), &skb),
-            sent_to_vxlan(packet, &entry)
-        );
+        learn_peer(node, packet, NOW);
+        assert_encapsulated(node, &packet.with_ip_len(1010));
+        assert_not_bypassed(node, &packet.with_ip_len(1011));
+        let skb = Skb { gso_size: 20, ..to_peer(packet) };
+        assert_not_bypassed_with(node, packet, &Entry::new(packet, TUNNEL4), &skb);
     });
 }
 
@@ -143,35 +151,41 @@ fn a_gso_packet_uses_the_vxlan_device() {
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn a_packet_with_ecn_bits_uses_the_vxlan_device() {
     for_each_flow(|node, packet| {
-        let entry = insert_with_outer(node, packet, NOW);
+        learn_peer(node, packet, NOW);
         for ecn in 1..=3 {
-            assert_not_bypassed(node, &packet.with(|it| it.tos = ecn), &entry);
+            assert_not_bypassed(node, &packet.with(|it| it.tos = ecn));
         }
-        assert_encapsulated(node, &packet.with(|it| it.tos = 0xfc), UPLINK_IFINDEX);
+        assert_encapsulated(node, &packet.with(|it| it.tos = 0xfc));
     });
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_packet_that_ends_before_its_checksum_leaves_no_departure_record() {
-    for_each_tcp_flow(|node, packet| {
-        node.insert(&Entry::new(packet, TUNNEL4));
-        let frame = &packet.bytes()[..packet.l4_offset() + 17];
-        assert!(node.run(Program::Forward, frame, &Skb::default()).tunnel_key.is_some());
-        assert_eq!(node.departure(), [0; 24]);
-    });
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_departure_record_is_used_only_once() {
+fn marks_priorities_detours_and_other_protocols_use_the_vxlan_device() {
     for_each_flow(|node, packet| {
-        let frame = packet.encapsulated().bytes();
-        let entry = learn_outer(node, packet, &frame, &Skb::default());
-        node.assert_entry(&entry.with_outer(NOW, DEVICE));
-        node.insert(&entry);
-        assert_eq!(node.run(Program::LearnOuter, &frame, &Skb::default()), Outcome::passed(&frame));
-        node.assert_entry(&entry);
+        learn_peer(node, packet, NOW);
+        let detour = Entry::new(packet, TUNNEL4).tunnel_key(VNI + 1);
+        for skb in [
+            Skb { mark: 1, ..to_peer(packet) },
+            Skb { priority: 7, ..to_peer(packet) },
+            Skb { tunnel_key: Some((0, detour)), ..Skb::default() },
+        ] {
+            assert_passes(node, Program::LearnTunnel, &packet.bytes(), &skb);
+        }
+        let sctp = packet.with(|it| it.protocol = 132);
+        assert_passes(node, Program::LearnTunnel, &sctp.bytes(), &to_peer(packet));
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_bypassing_packet_does_not_renew_the_outer_headers() {
+    for_each_flow(|node, packet| {
+        learn_peer(node, packet, NOW - 50 * MILLISECOND);
+        assert_encapsulated(node, packet);
+        assert_passes(node, Program::LearnOuter, &packet.encapsulated().bytes(), &Skb::default());
+        node.set_clock(NOW + 1);
+        assert_not_bypassed(node, packet);
     });
 }
 
@@ -180,16 +194,8 @@ fn a_departure_record_is_used_only_once() {
 fn outer_headers_are_not_learned_from_a_packet_of_another_length() {
     for_each_flow(|node, packet| {
         let longer = packet.with(|it| it.payload.push(0));
-        assert_outer_not_learned(node, packet, &longer.encapsulated().bytes());
-    });
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "needs root")]
-fn outer_headers_are_not_learned_if_the_vxlan_device_computed_the_checksum() {
-    for_each_flow(|node, packet| {
-        let summed = packet.with(|it| it.l4_checksum += 1);
-        assert_outer_not_learned(node, packet, &summed.encapsulated().bytes());
+        send_through_device(node, packet, &longer.encapsulated().bytes(), &Skb::default());
+        assert_not_bypassed(node, packet);
     });
 }
 
@@ -198,7 +204,8 @@ fn outer_headers_are_not_learned_if_the_vxlan_device_computed_the_checksum() {
 fn outer_headers_are_not_learned_from_a_packet_with_a_mark_or_priority() {
     for_each_flow(|node, packet| {
         for skb in [Skb { mark: 1, ..Skb::default() }, Skb { priority: 1, ..Skb::default() }] {
-            node.assert_entry(&learn_outer(node, packet, &packet.encapsulated().bytes(), &skb));
+            send_through_device(node, packet, &packet.encapsulated().bytes(), &skb);
+            assert_not_bypassed(node, packet);
         }
     });
 }
@@ -208,11 +215,31 @@ fn outer_headers_are_not_learned_from_a_packet_with_a_mark_or_priority() {
 fn outer_headers_that_the_program_would_not_reproduce_are_not_learned() {
     for_each_flow(|node, packet| {
         // From the EtherType to the TOS; from the fragment field to the protocol; the destination
-        // address; the destination port; the UDP checksum and the VXLAN header.
-        for at in [12..16, 20..24, 30..34, 36..38, 40..50].into_iter().flatten() {
+        // address and the ports; the UDP checksum and the VXLAN header.
+        for at in [12..16, 20..24, 30..38, 40..50].into_iter().flatten() {
             let mut frame = packet.encapsulated().bytes();
             frame[at] ^= 0x40;
-            assert_outer_not_learned(node, packet, &frame);
+            send_through_device(node, packet, &frame, &Skb::default());
+            assert_not_bypassed(node, packet);
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_source_port_that_depends_on_the_kernel_is_first_learned_from_the_device() {
+    for_each_flow(|node, packet| {
+        // The middle of two ports is the second if the kernel uses it, and otherwise the first.
+        for first in [OUTER_SOURCE_PORT - 1, OUTER_SOURCE_PORT].map(u64::from) {
+            node.set(State::MinSourcePort, OUTER_SOURCE_PORT.into());
+            node.set(State::MaxSourcePort, OUTER_SOURCE_PORT.into());
+            learn_peer(node, packet, NOW);
+            assert_encapsulated(node, packet);
+            node.set(State::MinSourcePort, first);
+            node.set(State::MaxSourcePort, first + 1);
+            assert_not_bypassed(node, packet);
+            send_through_device(node, packet, &packet.encapsulated().bytes(), &Skb::default());
+            assert_encapsulated(node, packet);
         }
     });
 }

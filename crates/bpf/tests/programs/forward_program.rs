@@ -67,7 +67,7 @@ fn a_known_flow_is_rewritten_counted_and_delivered_to_its_pod() {
         node.insert(&entry);
         assert_delivered(node, packet);
         let bytes = entry.bytes + packet.ip_len();
-        node.assert_entry(&Entry { bytes, vxlan_seen_at: NOW, ..entry });
+        node.assert_entry(&Entry { bytes, ..entry });
         assert!(node.arrival().iter().all(|byte| *byte == 0));
     });
 }

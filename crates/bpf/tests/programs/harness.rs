@@ -12,7 +12,7 @@ use weft_bpf::{Config, MappedArray};
 use weft_netlink::codec::{Writer, attrs};
 use weft_proto::Family;
 
-use crate::model::{DEFAULT_TTL, Entry, Packet, TCP, UDP, slot_index};
+use crate::model::{DEFAULT_TTL, Entry, OUTER_SOURCE_PORT, Packet, TCP, UDP, slot_index};
 use crate::spy::{self, UNSET};
 
 pub(crate) const MILLISECOND: u64 = 1_000_000;
@@ -44,7 +44,7 @@ pub(crate) const PART_OPTIONAL: u16 = 1 << 8;
 const TC_ACT_UNSPEC: i32 = -1;
 const TC_ACT_REDIRECT: i32 = 7;
 const ARRIVAL_LEN: usize = 48;
-const DEPARTURE_LEN: usize = 24;
+const DEPARTURE_LEN: usize = 16;
 const TAG_OFFSET: usize = ARRIVAL_LEN + DEPARTURE_LEN;
 
 #[derive(Debug, Clone, Copy)]
@@ -65,6 +65,9 @@ pub(crate) enum State {
     LastLearned,
     TunnelIfindex,
     PodMtu,
+    MinSourcePort,
+    MaxSourcePort,
+    PortRangeKind,
 }
 
 /// The metadata of a packet.
@@ -74,6 +77,7 @@ pub(crate) struct Skb {
     pub(crate) priority: u32,
     pub(crate) ingress_ifindex: u32,
     pub(crate) gso_size: u32,
+    pub(crate) tc_index: u64,
     /// The length of the linear data. 0 makes the whole packet linear.
     pub(crate) linear_len: u32,
     /// The flags and bytes of the tunnel key.
@@ -203,6 +207,8 @@ pub(crate) struct Node<'a> {
     /// Present with [`Config::first_packet`].
     pub(crate) connections: Option<ConnectionTable>,
     state: MappedArray,
+    pub(crate) peers: MappedArray,
+    queues: MappedArray,
     flows: MappedArray,
     records: MappedArray,
     key_len: usize,
@@ -212,18 +218,20 @@ pub(crate) struct Node<'a> {
 impl<'a> Node<'a> {
     /// Maps the family's maps, and resets the state to that of a running agent.
     fn new(fds: &'a [OwnedFd], family: Family, config: Config) -> Self {
-        let (key_len, entry_len) = if family.is_ipv6() { (40, 168) } else { (16, 120) };
+        let (key_len, entry_len) = if family.is_ipv6() { (40, 144) } else { (16, 96) };
         // See `build_bundle` for the order of the descriptors.
         let (per_family, index) =
             (if config.first_packet { 8 } else { 5 }, usize::from(family.is_ipv6()));
-        let first = 1 + index * per_family;
-        let on_uplink = fds.iter().skip(1 + 2 * per_family + 2 * index).take(2);
+        let first = 3 + index * per_family;
+        let on_uplink = fds.iter().skip(3 + 2 * per_family + 2 * index).take(2);
         let node = Self {
             programs: fds[first + per_family - 3..][..3].iter().chain(on_uplink).collect(),
             connections: config
                 .first_packet
                 .then(|| ConnectionTable::new(family, &fds[first + 2], &fds[first + 3]).unwrap()),
             state: MappedArray::new(&fds[0], spy::STATE_LEN).unwrap(),
+            peers: MappedArray::new(&fds[1], 40 << 13).unwrap(),
+            queues: MappedArray::new(&fds[2], 8).unwrap(),
             flows: MappedArray::new(&fds[first], entry_len << 15).unwrap(),
             records: MappedArray::new(&fds[first + 1], TAG_OFFSET + 8).unwrap(),
             key_len,
@@ -235,8 +243,28 @@ impl<'a> Node<'a> {
         node.set(State::LastLearned, 0);
         node.set(State::TunnelIfindex, TUNNEL_IFINDEX.into());
         node.set(State::PodMtu, POD_MTU as u64);
-        write(&node.state, spy::IN_CLOCK, &NOW.to_ne_bytes());
+        node.set(State::MinSourcePort, u64::from(OUTER_SOURCE_PORT) - 1000);
+        node.set(State::MaxSourcePort, u64::from(OUTER_SOURCE_PORT) + 1000);
+        node.set_clock(NOW);
+        node.forget_peers();
         node
+    }
+
+    pub(crate) fn set_clock(&self, time: u64) {
+        write(&self.state, spy::IN_CLOCK, &time.to_ne_bytes());
+    }
+
+    /// Returns the `tc_index` of the last tunnel packet that was queued.
+    pub(crate) fn last_queue_tag(&self) -> u64 {
+        self.queues.words()[0].load(Relaxed)
+    }
+
+    /// Clears all that the programs have learned for the VXLAN device's bypass.
+    pub(crate) fn forget_peers(&self) {
+        self.set(State::PortRangeKind, 0);
+        for word in self.peers.words().iter().chain(self.queues.words()) {
+            word.store(0, Relaxed);
+        }
     }
 
     pub(crate) fn get(&self, field: State) -> u64 {
@@ -274,7 +302,7 @@ impl<'a> Node<'a> {
         self.set_arrival_hop_limit(DEFAULT_TTL);
     }
 
-    /// Also sets the arrival record's tag to that of all packets: a test run cannot set `tc_index`.
+    /// Also sets the arrival record's tag to 0, which is the default `tc_index`.
     pub(crate) fn set_arrival_hop_limit(&self, hop_limit: u8) {
         write(&self.records, TAG_OFFSET, &[0, 0, hop_limit]);
     }
@@ -284,17 +312,11 @@ impl<'a> Node<'a> {
         self.set_arrival_hop_limit(read(&self.records, TAG_OFFSET, 3)[2]);
     }
 
-    pub(crate) fn departure(&self) -> Vec<u8> {
-        read(&self.records, ARRIVAL_LEN, DEPARTURE_LEN)
-    }
-
-    pub(crate) fn set_departure(&self, record: &[u8]) {
-        write(&self.records, ARRIVAL_LEN, record);
-    }
-
     /// Runs a program on a frame.
     pub(crate) fn run(&self, program: Program, frame: &[u8], skb: &Skb) -> Outcome {
-        let (flags, key) = skb.tunnel_key.clone().unwrap_or((UNSET, Vec::new()));
+        let (flags, mut key) = skb.tunnel_key.clone().unwrap_or((UNSET, Vec::new()));
+        key.resize(44, 0);
+        write(&self.state, spy::IN_TC_INDEX, &skb.tc_index.to_ne_bytes());
         write(&self.state, spy::IN_TUNNEL_KEY, &[&flags.to_ne_bytes()[..], &key].concat());
         write(&self.state, spy::OUT_TUNNEL_KEY, &[0xff; spy::STATE_LEN - spy::OUT_TUNNEL_KEY]);
         let (verdict, frame, priority) = test_run(self.programs[program as usize], frame, skb);

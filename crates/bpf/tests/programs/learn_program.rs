@@ -235,9 +235,9 @@ fn nothing_is_learned_without_a_heartbeat() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn learning_a_flow_again_keeps_its_byte_count_and_tunnel_state() {
+fn learning_a_flow_again_keeps_its_byte_count_and_largest_datagram() {
     for_each_flow(|node, packet| {
-        let entry = Entry { outer: [3; 24], vxlan_seen_at: 4, bytes: 5, ..learned(packet, POD) };
+        let entry = Entry { max_len: 4, bytes: 5, ..learned(packet, POD) };
         node.insert(&entry.with(|it| (it.learned_at, it.next_hop) = (NOW - SECOND, ROUTED)));
         learn(node, Program::LearnPod, packet, &selected());
         node.assert_entry(&entry);

@@ -30,33 +30,35 @@ fn describe(bundle: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn the_kernel_objects_are_those_of_earlier_releases() {
+fn the_plugins_of_earlier_releases_can_read_the_bundle() {
     let expected = [
-        "weft_state [2, 4, 48, 1, 1024]",
-        "weft_flows [2, 4, 120, 32768, 1024]",
-        "weft_arrival [6, 4, 80, 1, 0]",
+        "weft_state [2, 4, 72, 1, 1024]",
+        "weft_peers [2, 4, 40, 8192, 0]",
+        "weft_queues [6, 4, 8, 1, 0]",
+        "weft_flows [2, 4, 96, 32768, 1024]",
+        "weft_arrival [6, 4, 72, 1, 0]",
         "weft_take",
         "weft_learn",
         "weft_learn",
-        "weft_flows [2, 4, 168, 32768, 1024]",
-        "weft_arrival [6, 4, 80, 1, 0]",
+        "weft_flows [2, 4, 144, 32768, 1024]",
+        "weft_arrival [6, 4, 72, 1, 0]",
         "weft_take",
         "weft_learn",
         "weft_learn",
         "optional weft_outer",
-        "optional link [11, 1, 47]",
+        "optional link [13, 1, 47]",
         "optional weft_decap",
-        "optional link [13, 1, 46]",
+        "optional link [15, 1, 46]",
         "optional weft_outer",
-        "optional link [15, 1, 47]",
+        "optional link [17, 1, 47]",
         "optional weft_decap",
-        "optional link [17, 1, 46]",
+        "optional link [19, 1, 46]",
     ];
     let bundle = build_bundle(CONFIG);
     assert_eq!(describe(&bundle), expected);
     assert!(bundle.len() <= 64 << 10, "a plugin reads only 64 KiB of {} bytes", bundle.len());
     let smallest = Config { ipv6: false, uplink: None, ..CONFIG };
-    assert_eq!(describe(&build_bundle(smallest)), expected[..6]);
+    assert_eq!(describe(&build_bundle(smallest)), expected[..8]);
 }
 
 #[test]
@@ -68,7 +70,7 @@ fn the_programs_load_on_linux_5_11_and_later() {
             let (kernel, log) = (kernel_version(), outcome.verifier_log);
             match outcome.fds {
                 // Before Linux 6.6, loading stops at the first tcx link.
-                Ok(fds) => assert!(fds.len() == 19 || fds.len() == 12 && kernel < [6, 6], "{log}"),
+                Ok(fds) => assert!(fds.len() == 21 || fds.len() == 14 && kernel < [6, 6], "{log}"),
                 Err(error) => {
                     assert!(kernel < [5, 11], "{error}: {log}");
                     assert_eq!(error.raw_os_error(), Some(nix::libc::EINVAL));
@@ -89,6 +91,6 @@ fn the_first_packet_programs_load_on_linux_6_1_and_their_maps_fit_in_16_mib() {
     in_namespace(|| {
         let (outcome, kernel) = (load(&bundle), kernel_version());
         let (count, log) = (outcome.fds.map_or(0, |fds| fds.len()), outcome.verifier_log);
-        assert!(count == 25 || count == 18 && kernel < [6, 6] || kernel < [6, 1], "{count}: {log}");
+        assert!(count == 27 || count == 20 && kernel < [6, 6] || kernel < [6, 1], "{count}: {log}");
     });
 }

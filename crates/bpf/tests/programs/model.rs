@@ -21,7 +21,6 @@ pub(crate) const TUNNEL4: u32 = 4;
 pub(crate) const TUNNEL6: u32 = 6;
 
 pub(crate) const EGRESS_IFINDEX: u32 = 7;
-pub(crate) const UPLINK_IFINDEX: u32 = 3;
 pub(crate) const LEARNED_MACS: [u8; 12] = [2, 11, 12, 13, 14, 15, 2, 21, 22, 23, 24, 25];
 pub(crate) const OUTER_MACS: [u8; 12] = [2, 31, 32, 33, 34, 35, 2, 41, 42, 43, 44, 45];
 pub(crate) const LOCAL_NODE: [u8; 4] = [192, 0, 2, 1];
@@ -191,15 +190,6 @@ impl Packet {
         let frame = self.bytes();
         [&frame[14..18], &frame[self.l4_offset() + 4..][..4], &self.key(ifindex)].concat()
     }
-
-    /// Returns the departure record of the packet, if it belongs to the flow of `entry`.
-    pub(crate) fn departure(&self, entry: &Entry) -> Vec<u8> {
-        let checksum_offset = self.l4_offset() + if self.protocol == UDP { 6 } else { 16 };
-        let fields = [slot_index(&entry.key), self.bytes().len(), checksum_offset];
-        let fields = fields.map(|field| u32::try_from(field).unwrap().to_ne_bytes()).concat();
-        [&entry.hash().to_ne_bytes()[..], &fields, &self.l4_checksum.to_be_bytes(), &[0; 2]]
-            .concat()
-    }
 }
 
 fn hash(bytes: &[u8]) -> u64 {
@@ -220,8 +210,7 @@ pub(crate) struct Entry {
     pub(crate) next_hop: u32,
     pub(crate) remote: [u8; 16],
     pub(crate) learned_at: u64,
-    pub(crate) outer: [u8; 24],
-    pub(crate) vxlan_seen_at: u64,
+    pub(crate) max_len: u64,
     pub(crate) bytes: u64,
 }
 
@@ -244,8 +233,7 @@ impl Entry {
             next_hop,
             remote,
             learned_at: NOW - SECOND,
-            outer: [0; 24],
-            vxlan_seen_at: 0,
+            max_len: 0,
             bytes: 0,
         }
     }
@@ -257,17 +245,9 @@ impl Entry {
         copy
     }
 
-    /// Returns a copy with outer headers that were learned at `time` on the device `uplink`.
-    pub(crate) fn with_outer(&self, time: u64, uplink: u32) -> Self {
-        let port = OUTER_SOURCE_PORT.to_be_bytes();
-        let outer = [&OUTER_MACS[..], &LOCAL_NODE, &uplink.to_ne_bytes(), &port, &[0; 2]].concat();
-        let vxlan_seen_at = time ^ hash(&[&self.hash().to_ne_bytes()[..], &outer].concat());
-        Self { outer: outer.try_into().unwrap(), vxlan_seen_at, ..self.clone() }
-    }
-
     /// Returns a copy of an entry for a pod, to which the slow path has delivered this IP length.
     pub(crate) fn with_max_datagram_len(&self, length: usize) -> Self {
-        self.with(|entry| entry.outer[8..16].copy_from_slice(&(length as u64).to_ne_bytes()))
+        self.with(|entry| entry.max_len = length as u64)
     }
 
     fn hashed_fields(&self) -> Vec<u8> {
@@ -280,8 +260,8 @@ impl Entry {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let tail = [self.vxlan_seen_at, self.bytes].map(u64::to_ne_bytes).concat();
-        [&self.hashed_fields()[..], &self.hash().to_ne_bytes(), &self.outer, &tail].concat()
+        let tail = [self.max_len, self.bytes].map(u64::to_ne_bytes).concat();
+        [&self.hashed_fields()[..], &self.hash().to_ne_bytes(), &tail].concat()
     }
 
     /// Returns the encoded entry after a program has invalidated it, which leaves the hash as it is.

@@ -10,21 +10,28 @@ const BPF_GET_PRANDOM_U32: u64 = 7;
 const BPF_SKB_GET_TUNNEL_KEY: u64 = 20;
 const BPF_SKB_SET_TUNNEL_KEY: u64 = 21;
 const BPF_SKB_CHANGE_TYPE: u64 = 32;
+const BPF_GET_HASH_RECALC: u64 = 34;
 const BPF_KTIME_GET_COARSE_NS: u64 = 160;
 
 /// The result of `bpf_get_prandom_u32`.
 pub(crate) const RANDOM: u16 = 0x7e57;
+/// The flow hash of every packet. It selects the middle one of the source ports.
+const FLOW_HASH: u64 = 0x8000;
 /// The value of an output that the program has not written. As tunnel key flags, it is invalid.
 pub(crate) const UNSET: u64 = u64::MAX;
 
-/// Byte offsets in the state map. A tunnel key is a word of flags and 28 bytes.
-pub(crate) const IN_CLOCK: usize = 64;
-pub(crate) const IN_TUNNEL_KEY: usize = 72;
-pub(crate) const OUT_TUNNEL_KEY: usize = 112;
-pub(crate) const OUT_PACKET_TYPE: usize = 152;
+/// Byte offsets in the state map. A tunnel key is a word of flags and 28 bytes, or 44 as input.
+pub(crate) const IN_CLOCK: usize = 72;
+pub(crate) const IN_TC_INDEX: usize = 80;
+pub(crate) const IN_TUNNEL_KEY: usize = 88;
+pub(crate) const OUT_TUNNEL_KEY: usize = 144;
+pub(crate) const OUT_PACKET_TYPE: usize = 184;
 /// The helper and its first two arguments.
-pub(crate) const OUT_REDIRECT: usize = 160;
-pub(crate) const STATE_LEN: usize = 184;
+pub(crate) const OUT_REDIRECT: usize = 192;
+pub(crate) const STATE_LEN: usize = 216;
+
+/// The offset of `tc_index` in `struct __sk_buff`.
+const TC_INDEX_OFFSET: i16 = 44;
 
 type Instruction = [u8; 8];
 
@@ -58,6 +65,7 @@ fn replacement(helper: u64) -> Option<Vec<Instruction>> {
         BPF_GET_PRANDOM_U32 => {
             [vec![instruction(MOVE_IMMEDIATE, [0, 0], 0, RANDOM.into())], vec![]]
         }
+        BPF_GET_HASH_RECALC => [vec![instruction(MOVE_IMMEDIATE, [0, 0], 0, FLOW_HASH)], vec![]],
         BPF_KTIME_GET_COARSE_NS => {
             [point_at(0, IN_CLOCK), vec![instruction(LOAD_64, [0, 0], 0, 0)]]
         }
@@ -80,7 +88,7 @@ fn replacement(helper: u64) -> Option<Vec<Instruction>> {
             let restore = slots().map(|(register, at)| instruction(LOAD_64, [register, 10], at, 0));
             let set_key = [
                 instruction(LOAD_64, [4, 2], -8, 0),
-                instruction(MOVE_IMMEDIATE, [3, 0], 0, 28),
+                instruction(MOVE_IMMEDIATE, [3, 0], 0, 44),
                 call(BPF_SKB_SET_TUNNEL_KEY),
             ];
             let before = save.chain(point_at(2, IN_TUNNEL_KEY + 8)).chain(set_key).collect();
@@ -91,7 +99,8 @@ fn replacement(helper: u64) -> Option<Vec<Instruction>> {
     Some(parts.concat())
 }
 
-/// Replaces helper calls with jumps to appended code, so that no other instruction moves.
+/// Prepends code that sets `tc_index`. Replaces helper calls with jumps to appended code, so that no
+/// other jump changes.
 pub(crate) fn instrument(code: &[u8]) -> Vec<u8> {
     let jump = |from: usize, to: usize| {
         instruction(
@@ -101,7 +110,9 @@ pub(crate) fn instrument(code: &[u8]) -> Vec<u8> {
             0,
         )
     };
-    let mut code = code.as_chunks().0.to_vec();
+    let set_tc_index =
+        [instruction(LOAD_64, [2, 2], 0, 0), instruction(STORE_32, [1, 2], TC_INDEX_OFFSET, 0)];
+    let mut code = [&point_at(2, IN_TC_INDEX)[..], &set_tc_index, code.as_chunks().0].concat();
     for at in 0..code.len() {
         let helper = u64::from_le_bytes(code[at]) >> 32;
         if let Some(replacement) = replacement(helper).filter(|_| code[at][0] == CALL) {

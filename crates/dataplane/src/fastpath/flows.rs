@@ -17,6 +17,7 @@ use weft_netlink::uapi::IPPROTO_UDP;
 
 use super::attach::Change;
 use super::handover::{Connections, FlowHistory, FlowKey, export};
+use super::tunnel_bypass::TunnelBypass;
 
 /// Time after a configuration change during which the fast path learns no flows, because packets
 /// that are in flight in the kernel were handled under the old configuration.
@@ -145,10 +146,13 @@ impl Flows {
         inner.set(StateField::ValidUntil, nanoseconds(weft_bpf::now() + HEARTBEAT_TIMEOUT));
     }
 
-    /// Sets the ifindex of the VXLAN device that small packets may bypass. `None` disables the
-    /// bypass.
-    pub(super) fn set_tunnel_bypass(&self, tunnel: Option<u32>) {
-        lock(&self.inner).set(StateField::TunnelIfindex, tunnel.unwrap_or(0).into());
+    /// Lets small packets bypass the VXLAN device. `None` disables the bypass.
+    pub(super) fn set_tunnel_bypass(&self, bypass: Option<&TunnelBypass>) {
+        let inner = lock(&self.inner);
+        let ports = bypass.and_then(|it| it.source_ports.clone()).unwrap_or(0..=0);
+        inner.set(StateField::MinSourcePort, (*ports.start()).into());
+        inner.set(StateField::MaxSourcePort, (*ports.end()).into());
+        inner.set(StateField::TunnelIfindex, bypass.map_or(0, |it| it.ifindex.into()));
     }
 
     /// Returns whether a flow was learned within the last `time`.

@@ -41,6 +41,7 @@ impl Programs {
                 .ok_or_else(|| io::Error::other("a descriptor of the eBPF bundle is missing"))
         };
         let state = MappedArray::new(&next()?, STATE_SIZE)?;
+        let (_peers, _queues) = (next()?, next()?);
         let (mut tables, mut programs) = (Vec::new(), Vec::new());
         let (mut connections, mut exporters) = (Vec::new(), Vec::new());
         for family in config.families() {

@@ -16,6 +16,7 @@ mod queue_thread;
 mod slow_path;
 #[cfg(test)]
 mod tests;
+mod tunnel_bypass;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsRawFd;
@@ -37,6 +38,7 @@ pub use self::flows::{FlowBytes, Flows};
 pub use self::handover::{FlowHistory, FlowKey};
 use self::loading::{LoadState, Programs};
 use self::slow_path::{ObserverDetector, SlowPathDevices};
+use self::tunnel_bypass::TunnelBypass;
 use crate::DataplaneConfig;
 use crate::firewall::fast_path::{FastPathScope, detect_queue, is_supported};
 use crate::model::Observed;
@@ -65,6 +67,8 @@ pub(crate) struct FastPath {
     observers: ObserverDetector,
     /// The latest result of `observers`.
     observed_devices: SlowPathDevices,
+    /// Present while the programs are on the uplink, and nothing captures the tunnel's packets.
+    tunnel_bypass: Option<TunnelBypass>,
     corrector: TimeoutCorrector,
     filters: FilterStatus,
     /// How the rules pass packets to the agent's queue, or why they cannot.
@@ -125,6 +129,7 @@ impl FastPath {
             run_dir,
             observers: ObserverDetector::default(),
             observed_devices: SlowPathDevices::new(),
+            tunnel_bypass: None,
             corrector: TimeoutCorrector::default(),
             filters: FilterStatus::default(),
             queue: Err(String::new()),
@@ -235,10 +240,16 @@ impl FastPath {
         self.flows.heartbeat(observed.links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu), pod_mtu);
         // The program that decapsulates small packets does not check the MTU.
         let small_fits = pod_mtu >= layout::MAX_BYPASS_LEN;
+        let tunnel = self.bypassable_tunnel(observed).filter(|_| small_fits);
+        let bypass = self.tunnel_bypass.as_ref().filter(|it| Some(it.ifindex) == tunnel);
+        self.flows.set_tunnel_bypass(bypass);
+    }
+
+    /// Returns the VXLAN device's ifindex, if the uplink has weft's programs and no other filters.
+    fn bypassable_tunnel(&self, observed: &Observed) -> Option<u32> {
         let is_ready = matches!(&self.load_state, LoadState::Loaded(all) if all.are_on_uplink());
-        let is_observed = self.observers.tunnel_captured || self.filters.uplink_filtered;
-        let tunnel = observed.links.get(VXLAN).filter(|_| is_ready && small_fits && !is_observed);
-        self.flows.set_tunnel_bypass(tunnel.map(|tunnel| tunnel.index));
+        let tunnel = observed.links.get(VXLAN)?;
+        (is_ready && !self.filters.uplink_filtered).then_some(tunnel.index)
     }
 
     /// Does the fast path's periodic maintenance; call it every few seconds. Returns whether the
@@ -258,8 +269,7 @@ impl FastPath {
         self.corrector.tick(&self.flows, now);
         // While no flow uses the fast path, no observer can miss a packet. With first packets on it,
         // one that is detected only then would miss whole connections.
-        let is_observed = !self.observed_devices.is_empty() || self.observers.tunnel_captured;
-        if is_observed
+        if !self.observed_devices.is_empty()
             || self.first_packet.is_on && self.needs_rules()
             || self.flows.learned_within(2 * layout::FLOW_TTL)
         {
@@ -271,6 +281,7 @@ impl FastPath {
         if due {
             self.reconcile(route, observed, skip_qdiscs);
         }
+        self.tunnel_bypass = self.bypassable_tunnel(observed).and_then(TunnelBypass::detect);
         self.refresh_shared_state(observed);
         self.first_packet.refresh(&self.flows) || due
     }

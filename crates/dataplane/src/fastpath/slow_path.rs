@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_netlink::socket::NetlinkSocket;
-use weft_proto::names::{VXLAN, is_host_ifname};
+use weft_proto::names::is_host_ifname;
 
 use crate::foreign::observers::{self, RuleReferences};
 use crate::model::Link;
@@ -47,8 +47,6 @@ pub(super) struct ObserverDetector {
     rule_refs: RuleReferences,
     last_scan: Option<Instant>,
     pub(super) rules_changed: bool,
-    /// Whether a packet capture is running on the VXLAN device.
-    pub(super) tunnel_captured: bool,
     /// The netfilter queue that the agent itself reads.
     pub(super) own_queue: Option<u16>,
 }
@@ -70,8 +68,6 @@ impl ObserverDetector {
         }
         let (captures, has_queue) =
             (observers::captured_devices(), observers::has_nfqueue_reader(self.own_queue));
-        self.tunnel_captured =
-            links.get(VXLAN).is_some_and(|tunnel| captures.contains(&tunnel.index));
         let reason = |(name, link): (&String, &Link)| {
             let addresses = &link.alias.as_ref().filter(|_| is_host_ifname(name))?.addresses;
             let is_referenced =

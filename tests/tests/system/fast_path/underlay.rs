@@ -1,6 +1,7 @@
 //! Small packets between nodes also bypass the VXLAN device, unless other software needs them to
 //! pass through it.
 
+use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use anyhow::{Context, bail, ensure};
@@ -137,6 +138,84 @@ fn small_packets_of_both_families_bypass_the_vxlan_device() -> Result {
     Ok(())
 }
 
+/// Counts the packets that match `rule` on a node's netfilter hook, while `traffic` runs.
+fn count_at_hook(node: &Node, hook: &str, rule: &str, traffic: impl Fn() -> Result) -> Result<u64> {
+    let chain = format!("chain c {{ type filter hook {hook} priority 0; {rule} counter; }}");
+    node.exec(&["nft", &format!("table inet count {{ {chain}; }}")])?;
+    traffic()?;
+    let listing = node.exec(&["nft", "list table inet count"])?;
+    node.exec(&["nft", "delete table inet count"])?;
+    let mut words = listing.split_whitespace().skip_while(|word| *word != "packets");
+    Ok(words.nth(1).context("no counter")?.parse()?)
+}
+
+/// Sends each of [`PACKETS_PER_SAMPLE`] queries on a new flow, and verifies its response.
+fn query_on_new_flows(client: &Pod, server: &UdpSocket) -> Result {
+    let to = server.local_addr()?;
+    client.netns().run(|| {
+        let mut got = [0; 8];
+        for number in 0..PACKETS_PER_SAMPLE {
+            let socket = UdpSocket::bind(if to.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;
+            socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+            socket.send_to(&number.to_be_bytes(), to)?;
+            let (_, from) = server.recv_from(&mut got).context("the query was lost")?;
+            server.send_to(&got, from)?;
+            socket.recv(&mut got).context("the response was lost")?;
+            ensure!(got == number.to_be_bytes());
+        }
+        Ok(())
+    })?
+}
+
+#[test]
+fn new_flows_bypass_the_vxlan_device_but_pass_netfilter() -> Result {
+    let cluster = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48").start()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    for address in pods[1].result.addresses().iter().map(ipnet::IpNet::addr) {
+        let server = pods[1].netns().run(|| UdpSocket::bind((address, 5300)))??;
+        server.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        for (node, direction) in cluster.nodes().iter().zip(["oifname", "iifname"]) {
+            let samples = Cell::new(0);
+            let rule = format!("{direction} {VXLAN} udp dport 5300");
+            let forwarded = count_at_hook(node, "forward", &rule, || {
+                wait_vxlan_bypass(node, "new flows", || {
+                    samples.set(samples.get() + 1);
+                    query_on_new_flows(&pods[0], &server)
+                })
+            })?;
+            ensure!(forwarded == samples.get() * PACKETS_PER_SAMPLE, "{forwarded}, {samples:?}");
+        }
+    }
+    Ok(())
+}
+
+/// Routers and NICs choose a link or a queue by the outer source port, so a change would reorder the flow.
+#[test]
+fn small_and_large_packets_of_a_flow_have_the_same_outer_source_port() -> Result {
+    const FLOWS: usize = 20;
+    let cluster = Cluster::builder().nodes(2).node_env(2, "FAST_PATH", "off").start()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    let receiver = cluster.node(2);
+    for _ in 0..FLOWS {
+        let flow = UdpFlow::new(&pods[0], &pods[1], pods[1].address())?;
+        // The inner ports are 50 bytes after the start of the outer UDP header.
+        let [from, to] = [flow.client.local_addr()?.port(), flow.server.local_addr()?.port()];
+        let rule = format!("@th,400,16 {from} @th,416,16 {to} add @ports {{ udp sport }}");
+        let chain = format!("chain c {{ type filter hook input priority 0; {rule}; }}");
+        let set = "set ports { type inet_service; flags dynamic; }";
+        receiver.exec(&["nft", &format!("table ip seen {{ {set}; {chain}; }}")])?;
+        wait_vxlan_bypass(cluster.node(1), "a flow", || flow.exchange_small())?;
+        flow.exchange([1300, 10].into_iter())?;
+        let ports = receiver.exec(&["nft", "list set ip seen ports"])?;
+        let (_, elements) = ports.split_once("elements").context("no packet was seen")?;
+        ensure!(!elements.contains(','), "{ports}");
+        receiver.exec(&["nft", "delete table ip seen"])?;
+    }
+    Ok(())
+}
+
 #[test]
 fn vxlan_bypass_is_off_when_packets_must_pass_the_device() -> Result {
     let mut cluster = Cluster::builder().nodes(2).start()?;
@@ -164,9 +243,11 @@ fn vxlan_bypass_is_off_when_packets_must_pass_the_device() -> Result {
     wait_vxlan_bypass(node, "a flow after the capture", || flow.exchange_small())?;
 
     let rule = "nft table ip host { chain c { type filter hook output priority 0; udp dport 6784";
+    let hash_policy = "sysctl net.ipv4.fib_multipath_hash_policy";
     for (cause, setup, teardown) in [
         ("a filter", "tc qdisc add dev eth0 ingress", "tc qdisc del dev eth0 ingress"),
         ("a checksum", "ethtool -K weft-vx tx off", "ethtool -K weft-vx tx on"),
+        ("per-flow ECMP", &format!("{hash_policy}=1"), &format!("{hash_policy}=0")),
         ("a traffic class", &format!("{rule} ip dscp set cs1; }}; }}"), "nft delete table ip host"),
         ("a mark", &format!("{rule} meta mark set 1; }}; }}"), "nft delete table ip host"),
     ] {
@@ -176,12 +257,7 @@ fn vxlan_bypass_is_off_when_packets_must_pass_the_device() -> Result {
         wait_vxlan_bypass(node, &format!("a flow after {cause}"), || flow.exchange_small())?;
     }
 
-    // Small packets must not overtake large ones.
-    let [_, received] = count_vxlan_packets(node, || flow.exchange([1300, 10].into_iter()))?;
-    ensure!(received >= PACKETS_PER_SAMPLE, "{received}");
-
     // No program remains on the uplink when the agent exits.
-    wait_vxlan_bypass(node, "a flow of small packets again", || flow.exchange_small())?;
     cluster.node_mut(1).kill9()?;
     let [_, received] = count_vxlan_packets(cluster.node(1), || flow.exchange_small())?;
     ensure!(received >= PACKETS_PER_SAMPLE, "{received}");

@@ -1,6 +1,5 @@
 //! The thread that sweeps the connection table, rebuilds the port filter, and detects overload.
 
-use std::ops::Range;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
@@ -9,7 +8,7 @@ use weft_bpf::connections::{ConnectionTable, PortFilter};
 use weft_bpf::layout::FLOW_TTL;
 use weft_netlink::conntrack::{self, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::{sysctl, thread};
+use weft_netlink::thread;
 
 use crate::fastpath::Flows;
 use crate::fastpath::handover::{Connections, read_conntrack_sysctl};
@@ -60,9 +59,8 @@ pub(super) fn spawn(flows: Weak<Flows>, serves_services: bool) -> std::io::Resul
 
 impl Maintenance {
     fn run_once(&mut self, connections: &Connections, has_traffic: bool) {
-        let ports = read_local_port_range();
         for table in &connections.tables {
-            table.configure(self.serves_services, &ports);
+            table.set_serves_services(self.serves_services);
             self.has_connections |= table.take_has_added();
         }
         let open = self.has_connections.then(|| connections.sweep()).flatten();
@@ -125,14 +123,6 @@ fn rebuild_filter(table: &ConnectionTable) -> Result<(), NetlinkError> {
     })?;
     table.finish_filter_update(filter);
     Ok(())
-}
-
-/// Returns the range from which the VXLAN device takes its UDP source ports.
-fn read_local_port_range() -> Range<u16> {
-    const KERNEL_DEFAULT: Range<u16> = 32_768..60_999;
-    let values = sysctl::read(["net/ipv4/ip_local_port_range".to_owned()]);
-    let mut ports = values.values().flat_map(|text| text.split_whitespace()).flat_map(str::parse);
-    ports.next().zip(ports.next()).map_or(KERNEL_DEFAULT, |(first, end)| first..end)
 }
 
 /// `untracked` is the number of connections that may still need an entry.
