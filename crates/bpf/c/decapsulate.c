@@ -15,11 +15,14 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     const struct outer_headers *headers = pull_tunnel_packet(skb, MIN_TCP_LEN);
     if (!headers)
         return TC_ACT_UNSPEC;
-    const struct frame *frame = inner_frame(skb, headers);
-    __u64 *last_tag = lookup_last_tag();
-    if (!frame || !last_tag)
+    const struct peer *peer = find_sender(skb, headers);
+    if (!peer)
         return TC_ACT_UNSPEC;
-    if (!may_decapsulate(skb, headers, *last_tag) ||
+    const struct frame *frame = (const void *)headers + OUTER_LEN;
+    __u64 *last_tag = lookup_last_tag();
+    if (!last_tag)
+        return TC_ACT_UNSPEC;
+    if (!may_decapsulate(skb, headers, peer, *last_tag) ||
         !parse_frame(skb, frame, tunnel_ifindex, &flow.key, &tcp_flags))
         return queue_for_device(skb, last_tag);
     __u64 key_hash = hash_key(&flow.key);

@@ -51,15 +51,14 @@ static __always_inline bool needs_device(const struct __sk_buff *skb,
 
 // Returns whether the host has just accepted a packet between these outer addresses, and has
 // recently sent one back unencrypted.
-static __always_inline bool is_from_accepted_peer(const struct outer_headers *headers)
+static __always_inline bool is_accepted(const struct peer *peer,
+                                        const struct outer_headers *headers)
 {
     __be32 remote = OUTER_WORD(headers, ip.saddr), local = OUTER_WORD(headers, ip.daddr);
     __u64 now = bpf_ktime_get_coarse_ns();
-    const struct peer *peer = lookup_peer(remote);
     struct outer sent;
 
-    return peer &&
-           is_current(peer->accepted_at ^ hash_addresses(remote, local), now, TUNNEL_BYPASS_TTL) &&
+    return is_current(peer->accepted_at ^ hash_addresses(remote, local), now, TUNNEL_BYPASS_TTL) &&
            read_outer(peer, remote, now, MAX_CLEARTEXT_AGE, &sent) && sent.saddr == local;
 }
 
@@ -79,20 +78,25 @@ static __always_inline bool remove_outer_headers(struct __sk_buff *skb)
 }
 
 static __always_inline bool may_decapsulate(const struct __sk_buff *skb,
-                                            const struct outer_headers *headers, __u64 last_tag)
+                                            const struct outer_headers *headers,
+                                            const struct peer *peer, __u64 last_tag)
 {
     return queue_of(last_tag) != QUEUE_DEVICE && !needs_device(skb, headers) &&
-           is_from_accepted_peer(headers);
+           is_accepted(peer, headers);
 }
 
-// Returns the inner frame, or NULL if it is for the program of the other family.
-static __always_inline const struct frame *inner_frame(const struct __sk_buff *skb,
-                                                       const struct outer_headers *headers)
+// Returns the packet's sender, or NULL if this node has never learned its outer headers, or if the
+// packet is for the program of the other family.
+static __always_inline const struct peer *find_sender(const struct __sk_buff *skb,
+                                                      const struct outer_headers *headers)
 {
     const struct frame *frame = (const void *)headers + OUTER_LEN;
+    __be32 remote = OUTER_WORD(headers, ip.saddr);
 
-    return is_linear(skb, frame, MIN_UDP_LEN) && frame->h_proto == bpf_htons(ETH_P_FAMILY) ? frame
-                                                                                           : NULL;
+    if (!is_linear(skb, frame, MIN_UDP_LEN) || frame->h_proto != bpf_htons(ETH_P_FAMILY))
+        return NULL;
+    const struct peer *peer = lookup_peer(remote);
+    return peer && peer->outer.daddr == remote ? peer : NULL;
 }
 
 static __always_inline int queue_for_device(struct __sk_buff *skb, __u64 *last_tag)

@@ -30,11 +30,14 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     const struct outer_headers *headers = pull_tunnel_packet(skb, TCP_HEADERS_LEN);
     if (!headers)
         return forward_external(skb, &plan.flow);
-    const struct frame *frame = inner_frame(skb, headers);
-    __u64 *last_tag = lookup_last_tag();
-    if (!frame || !last_tag)
+    const struct peer *peer = find_sender(skb, headers);
+    if (!peer)
         return TC_ACT_UNSPEC;
-    if (!may_decapsulate(skb, headers, *last_tag) ||
+    const struct frame *frame = (const void *)headers + OUTER_LEN;
+    __u64 *last_tag = lookup_last_tag();
+    if (!last_tag)
+        return TC_ACT_UNSPEC;
+    if (!may_decapsulate(skb, headers, peer, *last_tag) ||
         !parse_frame(skb, frame, tunnel_ifindex, &plan.flow.key, &tcp_flags))
         return queue_for_device(skb, last_tag);
     struct flow_entry *busy =

@@ -17,6 +17,7 @@ mod slow_path;
 #[cfg(test)]
 mod tests;
 mod tunnel_bypass;
+mod uapi;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsRawFd;

@@ -10,6 +10,7 @@ use weft_netlink::codec::ifname;
 use weft_netlink::sysctl;
 use weft_proto::names::VXLAN;
 
+use super::uapi::ETHTOOL_GTXCSUM;
 use crate::foreign::observers::captured_devices;
 
 /// What the programs must know to bypass the VXLAN device.
@@ -50,7 +51,6 @@ fn read_local_port_range() -> Option<RangeInclusive<u16>> {
 /// Returns the setting `tx-checksumming` of `ethtool`.
 #[allow(unsafe_code, reason = "there is no safe API for SIOCETHTOOL")]
 fn has_checksum_offload(device: &str) -> io::Result<bool> {
-    const ETHTOOL_GTXCSUM: u32 = 0x16;
     // `struct ethtool_value` has the command and its result.
     let mut value = [ETHTOOL_GTXCSUM, 0];
     let mut request = libc::ifreq {
