@@ -39,6 +39,11 @@ pub struct Browser {
 impl Browser {
     /// Starts a browser in `netns` with a window of 1100 by 760 pixels.
     pub fn start(netns: &Netns) -> Result<Self> {
+        // Chromium aborts all requests when an address appears, such as a link-local one after DAD.
+        wait_until("the end of duplicate address detection", WAIT_TIMEOUT, || {
+            let arguments = ["-6", "address", "show", "tentative", "-dadfailed"];
+            Ok(netns.run(|| Command::new("ip").args(arguments).output())??.stdout.is_empty())
+        })?;
         let home = TempDir::new();
         let mut command = Command::new("sh");
         command

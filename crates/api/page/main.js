@@ -20,6 +20,7 @@ import { WorkloadsView } from "./workloads.js";
 /** Longer than the agent's own request timeout. */
 const REQUEST_TIMEOUT_MS = 25_000;
 const SECOND = 1000;
+const UNREACHABLE = "the agent cannot be reached";
 
 const searchField = /** @type {HTMLInputElement} */ (byId("search"));
 const networkMap = new NetworkMap();
@@ -41,10 +42,9 @@ function sleep(ms) {
 async function fetchText(path, signal) {
   const timeout = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
   const options = { signal: signal ? AbortSignal.any([signal, timeout]) : timeout };
-  const response = await fetch(path, options).catch(() => {
-    throw new Error("the agent cannot be reached");
-  });
-  const text = await response.text();
+  const fail = () => Promise.reject(new Error(UNREACHABLE));
+  const response = await fetch(path, options).catch(fail);
+  const text = await response.text().catch(fail);
   if (response.ok) return text;
   throw new Error(text.startsWith("{") ? JSON.parse(text).message : text);
 }
@@ -191,8 +191,9 @@ function content(network) {
 
 function render() {
   const { view } = route();
-  if (!view && (mapFeed.result.error || mapFeed.result.value !== undefined)) {
-    defaultView = mapFeed.result.value ? "workloads" : "map";
+  const { value: map, error: mapError } = mapFeed.result;
+  if (!view && (mapError ? mapError !== UNREACHABLE : map !== undefined)) {
+    defaultView = map ? "workloads" : "map";
     navigate();
     return;
   }

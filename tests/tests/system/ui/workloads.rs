@@ -205,6 +205,17 @@ fn several_notes_are_folded() -> Result {
 }
 
 #[test]
+fn a_lost_request_does_not_change_the_default_view() -> Result {
+    let (mut page, _cluster) = open_map(Some(sample_workloads::shop()))?;
+    page.call("Network.enable", json!({}))?;
+    page.call("Network.setBlockedURLs", json!({ "urls": ["*/v1/*"] }))?;
+    reload(&mut page)?;
+    page.wait_text("#trouble", &["cannot be reached"])?;
+    page.call("Network.setBlockedURLs", json!({ "urls": [] }))?;
+    page.wait_text(".card", &["cart"]).map(drop)
+}
+
+#[test]
 fn an_error_comes_without_setup_instructions() -> Result {
     let (url, cluster) = large::serve_network(&Network::default())?;
     let mut page = Browser::start(&cluster.node(1).netns())?;
