@@ -13,7 +13,39 @@ defaults:
 
 # Actions are pinned to commits: a tag can be moved to other code, which could sign as this workflow.
 jobs:
+  # Rejects a wrong tag within seconds, and lists the release checks.
+  plan:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    permissions:
+      contents: read
+    outputs:
+      checks: ${{ steps.list.outputs.checks }}
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - name: Check the tag and the changelog
+        run: |
+          version=$(bash deploy/release/version)
+          if [ "v$version" != "$GITHUB_REF_NAME" ]; then
+            echo "the tag is $GITHUB_REF_NAME, but the version in Cargo.toml is $version: see \`make version\`" >&2
+            exit 1
+          fi
+          bash deploy/release/notes "$version"
+      - name: List the checks
+        id: list
+        run: |
+          checks=$(bash tests/release-check --list | jq --raw-input . | jq --slurp --compact-output '. + ["ci", "advisories"] | unique')
+          echo "checks=$checks" >>"$GITHUB_OUTPUT"
+
+  # One job per check, because together they exceed GitHub's limit of six hours for a job.
   check:
+    needs: plan
+    strategy:
+      fail-fast: false
+      matrix:
+        check: ${{ fromJSON(needs.plan.outputs.checks) }}
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95.0-bookworm
@@ -33,15 +65,23 @@ jobs:
         with:
           init-shell: none
           generate-run-shell: false
-      - run: |
+      - env:
+          CHECK: ${{ matrix.check }}
+        run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          bash .ci/run
-          export PATH=$PATH:~/.cache/weft/cargo-deny/bin
-          make advisories
-          make release-check
+          case $CHECK in
+          ci) bash .ci/run ;;
+          advisories)
+            # This stage installs cargo-deny.
+            bash .ci/run checks
+            PATH=$PATH:~/.cache/weft/cargo-deny/bin make advisories
+            ;;
+          *) make release-check ARGS="$CHECK" ;;
+          esac
 
   # Builds the kubectl plugin, the only binary that runs on macOS.
   macos:
+    needs: plan
     runs-on: macos-15
     timeout-minutes: 20
     permissions:
@@ -75,6 +115,11 @@ jobs:
         with:
           name: macos
           path: target/macos
+      # mdBook comes from conda-forge.
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+          generate-run-shell: false
       - name: Build
         env:
           MACOS_DIR: target/macos
@@ -82,16 +127,11 @@ jobs:
           SOURCE: ${{ github.server_url }}/${{ github.repository }}
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          version=$(bash deploy/release/version)
-          if [ "v$version" != "$GITHUB_REF_NAME" ]; then
-            echo "the tag is $GITHUB_REF_NAME, but the version in Cargo.toml is $version: see \`make version\`" >&2
-            exit 1
-          fi
           # Without the musl target, the build falls back to a plugin that starts more slowly. A
           # release must not do that.
           rustup target add {x86_64,aarch64}-unknown-linux-{gnu,musl}
           make release IMAGE="ghcr.io/${OWNER,,}/weft"
-          bash deploy/release/notes "$version" >notes.md
+          bash deploy/release/notes "${GITHUB_REF_NAME#v}" >notes.md
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: release

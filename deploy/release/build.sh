@@ -14,6 +14,8 @@ read -ra machines <<<"${ARCH:-amd64 arm64}"
 # All timestamps in the artifacts are the commit date.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || echo 0)}
 export SOURCE_DATE_EPOCH
+# The book comes first, so that a broken link fails the release before the long build.
+bash docs/book/build
 rm -rf "$out"
 mkdir -p "$out"
 
@@ -58,5 +60,5 @@ html_to_text() { # FILE
     print_license "the Rust standard library" \
         <(html_to_text "$(rustc --print sysroot)/share/doc/rust/COPYRIGHT-library.html")
 } >>"$out/weft-$version-licences.txt"
-IMAGE=${IMAGE:-} bash deploy/release/pack.sh "$out" "${programs[@]}"
+IMAGE=${IMAGE:-} BOOK_DIR=target/book bash deploy/release/pack.sh "$out" "${programs[@]}"
 ls -l "$out"

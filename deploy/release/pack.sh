@@ -8,10 +8,12 @@
 #                              also pin its digest. A manually loaded image has no digest
 #   SOURCE=https://github.com/OWNER/weft   the repository URL, for the runbook links and for krew
 #   MACOS_DIR=DIR              the kubectl plugin as built on macOS, in DIR/ARCH/kubectl-weft
+#   BOOK_DIR=DIR               the manual, as built by docs/book/build
 set -euo pipefail
 out=$(realpath "$1")
 shift
 macos=${MACOS_DIR:+$(realpath "$MACOS_DIR")}
+book=${BOOK_DIR:+$(realpath "$BOOK_DIR")}
 programs=()
 for entry in "$@"; do programs+=("${entry%%=*}=$(realpath "${entry#*=}")"); done
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -48,6 +50,11 @@ cp deploy/alerts.yaml "$out/weft-alerts.yaml"
 cp deploy/crds.yaml "$out/weft-crds.yaml"
 cp deploy/external-host.yaml "$out/weft-external-host.yaml"
 cp deploy/dashboard.json "$out/weft-dashboard.json"
+
+if [ -n "$book" ]; then
+    cp -r "$book" "$work/weft-book-$version"
+    archive "weft-book-$version.tar.gz" "weft-book-$version"
+fi
 
 pack_kubectl_plugin() { # OS-ARCH BIN_DIR
     local directory=kubectl-weft-$version-$1
