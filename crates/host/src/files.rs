@@ -17,11 +17,25 @@ pub const PRIVATE_MODE: u32 = 0o600;
 /// it, and fsyncs the directory. Container runtimes that watch the directory see a rename into
 /// place.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    write_and_rename(path, content, mode, File::sync_all)?;
-    match path.parent() {
-        Some(dir) if !dir.as_os_str().is_empty() => File::open(dir)?.sync_all(),
-        _ => Ok(()),
+    replace_with(path, mode, |out| out.write_all(content))
+}
+
+/// Like [`replace`], for content that is too large to keep in memory. Returns the result of `write`.
+pub fn replace_with<T>(
+    path: &Path,
+    mode: u32,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+) -> io::Result<T> {
+    let result = write_and_rename(path, mode, |file| {
+        let mut out = io::BufWriter::new(file);
+        let result = write(&mut out)?;
+        out.into_inner()?.sync_all()?;
+        Ok(result)
+    })?;
+    if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+        File::open(dir)?.sync_all()?;
     }
+    Ok(result)
 }
 
 /// Removes a file.
@@ -29,29 +43,27 @@ pub fn remove(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-fn write_and_rename(
+fn write_and_rename<T>(
     path: &Path,
-    content: &[u8],
     mode: u32,
-    sync: fn(&File) -> io::Result<()>,
-) -> io::Result<()> {
+    write: impl FnOnce(File) -> io::Result<T>,
+) -> io::Result<T> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temp = path.with_file_name(format!(".{name}.weft-new"));
-    let written = write_new(&temp, content, mode).and_then(|file| sync(&file));
-    written.and_then(|()| fs::rename(&temp, path)).inspect_err(|_| {
+    let written = create_new(&temp, mode).and_then(write);
+    written.and_then(|result| fs::rename(&temp, path).map(|()| result)).inspect_err(|_| {
         let _ = fs::remove_file(&temp);
     })
 }
 
-fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<File> {
+fn create_new(path: &Path, mode: u32) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     // Set the exact mode, because the umask may have cleared bits.
     file.set_permissions(Permissions::from_mode(mode))?;
-    file.write_all(content)?;
     Ok(file)
 }
 
@@ -70,7 +82,8 @@ pub fn replace_with_checksum(path: &Path, json: &[u8]) -> io::Result<usize> {
 
 /// Like [`replace_json`], but without fsync, for a file that need not survive a reboot.
 pub fn replace_volatile_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    write_and_rename(path, &add_checksum(&serde_json::to_vec(value)?), PRIVATE_MODE, |_| Ok(()))
+    let content = add_checksum(&serde_json::to_vec(value)?);
+    write_and_rename(path, PRIVATE_MODE, |mut file| file.write_all(&content))
 }
 
 /// Reads a file written by [`replace_json`]. Returns `None` if it does not exist, and an

@@ -60,7 +60,7 @@ fn bench_spread_policies(pods: &[Pod], policies: usize) -> Result<()> {
     let mut local = Vec::new();
     for n in 0..CHANGES {
         let index = (n * 7919) % pods.len();
-        let changed: Pod = serde_json::from_value(pod(index, n + 1))?;
+        let changed = serde_json::from_value(pod(index, n + 1))?;
         let start = Instant::now();
         world.apply(Change::Pod(changed));
         let times = start.elapsed();
@@ -69,7 +69,7 @@ fn bench_spread_policies(pods: &[Pod], policies: usize) -> Result<()> {
     print_latency("label of a remote pod", &mut remote);
     for n in 0..100 {
         let index = n % LOCAL_PODS;
-        let changed: Pod = serde_json::from_value(pod(index, n + 5000))?;
+        let changed = serde_json::from_value(pod(index, n + 5000))?;
         let start = Instant::now();
         world.apply(Change::Pod(changed));
         local.push(start.elapsed());
@@ -124,7 +124,7 @@ fn build(pods: &[Pod], policies: Vec<NetworkPolicy>) -> Result<World> {
             uid: Some(pod.uid.clone()),
         }));
     }
-    changes.extend(pods.iter().cloned().map(Change::Pod));
+    changes.extend(pods.iter().cloned().map(|pod| Change::Pod(pod.into())));
     changes.extend(policies.into_iter().map(Change::Policy));
     let mut world = World::new(Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: false });
     let start = Instant::now();

@@ -75,8 +75,6 @@ pub(super) struct PolicyInputs {
     pub(crate) world: World,
     /// Pods for the report, cached until `world` changes.
     pub(crate) report_cache: Option<Vec<PolicyPod>>,
-    /// Finding these visits every policy, so they stay cached while only pods change.
-    pub(crate) spec_problems: Option<Vec<Problem>>,
     pub(crate) local: BTreeMap<Text, LocalPod>,
     /// Leases that were created or changed during this run of the agent. Used in
     /// `Stage::Retaining`.
@@ -172,7 +170,6 @@ impl Driver {
             inputs: PolicyInputs {
                 world: World::new(config.settings),
                 report_cache: None,
-                spec_problems: None,
                 local: BTreeMap::new(),
                 new_leases: BTreeSet::new(),
                 synced: false,

@@ -85,7 +85,7 @@ impl EngineHandle {
     pub fn submit(&self, changes: Vec<Change>) {
         self.track_ip_blocks(&changes, false);
         if !changes.is_empty() {
-            self.shared().update_inbox(|inbox| inbox.changes.extend(changes));
+            self.shared().update_inbox(|inbox| inbox.add_changes(changes));
         }
     }
 
@@ -113,7 +113,7 @@ impl EngineHandle {
     pub fn submit_cached(&self, changes: Vec<Change>) {
         self.track_ip_blocks(&changes, true);
         self.shared().update_inbox(|inbox| {
-            inbox.changes.extend(changes);
+            inbox.add_changes(changes);
             inbox.from_cache = true;
         });
     }

@@ -50,10 +50,7 @@ impl Driver {
         let world = &self.inputs.world;
         let pods = self.inputs.report_cache.get_or_insert_with(|| world.local_pod_statuses());
         let local_problems = world.known.limit_problems();
-        let mut problems =
-            self.inputs.spec_problems.get_or_insert_with(|| world.spec_problems()).clone();
-        problems.extend_from_slice(&local_problems);
-        problems.sort_unstable();
+        let problems = world.problems();
         let drop_counters = &self.diagnostics.drop_counters;
         for pod in &mut *pods {
             let restricted = |direction: Direction| {

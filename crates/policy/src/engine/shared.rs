@@ -54,6 +54,17 @@ pub(super) struct Inbox {
     pub(super) commands: Vec<Command>,
 }
 
+impl Inbox {
+    pub(super) fn add_changes(&mut self, changes: Vec<Change>) {
+        if self.changes.is_empty() {
+            // A copy of a large cluster's first batch would take tens of megabytes.
+            self.changes = changes;
+        } else {
+            self.changes.extend(changes);
+        }
+    }
+}
+
 /// How far the policy thread has processed its input (the inbox's generation counter), and the
 /// result.
 #[derive(Debug, Clone, Default)]

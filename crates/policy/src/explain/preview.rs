@@ -191,7 +191,7 @@ impl Preview {
             return None;
         }
         let removals = pods.iter().map(|it| Change::PodGone(it.key.clone())).collect();
-        self.world.apply_all(pods.into_iter().map(Change::Pod).collect());
+        self.world.apply_all(pods.into_iter().map(|pod| Change::Pod(pod.into())).collect());
         let mut connection = self.world.connection(addresses, flow, pod_and_own_node);
         connection.names = names;
         let side = connection.explain_direction(direction);

@@ -5,12 +5,12 @@
 //! Each further line is one trimmed object.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use ring::digest::{SHA256, digest};
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_host::text::hex;
@@ -20,17 +20,34 @@ use super::item::Item;
 use super::{Body, ParsedObject};
 use crate::feed::foreign_pods::LocalPodAddresses;
 use crate::feed::trimmed_objects::Trim;
+use crate::objects::Pod;
 
 /// Version of the policy cache file's format.
 const FORMAT_VERSION: u32 = 1;
-/// Maximum size of the policy cache file, in bytes. A larger file cannot be weft's: 100,000 pods
-/// take a third of this.
-const MAX_FILE_SIZE: u64 = 128 << 20;
+/// Maximum size of the policy cache file, in bytes. A larger file cannot be weft's: 150,000 pods
+/// take a quarter of this.
+const MAX_FILE_SIZE: u64 = 256 << 20;
 
-/// The JSON of all objects that were passed to the engine.
+/// An object in the form that takes the least memory. Pods are shared with the engine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum CachedObject {
+    Pod(Arc<Pod>),
+    Json(Arc<str>),
+}
+
+/// Which pods to load from the file. They are most of a large one.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Pods<'a> {
+    All,
+    None,
+    /// Those whose JSON contains this text.
+    Containing(&'a str),
+}
+
+/// All objects that were passed to the engine.
 #[derive(Debug, Default)]
 pub(super) struct ObjectCache {
-    objects: BTreeMap<ObjectId, Arc<str>>,
+    objects: BTreeMap<ObjectId, CachedObject>,
     /// Number of changes so far.
     pub(super) changes: u64,
     /// The change count up to which the file should be written promptly. Changes are not urgent
@@ -45,9 +62,12 @@ impl ObjectCache {
         self.local_pods.apply(op);
         let (source, changed) = match op {
             Op::Put(source, key, parsed) => {
-                let old =
-                    self.objects.insert((source.kind(), Arc::clone(key)), parsed.json.clone());
-                (*source, old.as_ref() != Some(&parsed.json))
+                let new = match &parsed.body {
+                    Body::Pod(pod) => CachedObject::Pod(pod.clone()),
+                    _ => CachedObject::Json(parsed.json.clone()),
+                };
+                let old = self.objects.insert((source.kind(), Arc::clone(key)), new.clone());
+                (*source, old != Some(new))
             }
             Op::Remove(source, key) => {
                 (*source, self.objects.remove(&(source.kind(), Arc::clone(key))).is_some())
@@ -62,8 +82,8 @@ impl ObjectCache {
     }
 
     /// Returns a copy of the objects for the writer thread.
-    pub(super) fn snapshot(&self) -> Vec<(Source, Arc<str>)> {
-        self.objects.iter().map(|((source, _), text)| (*source, Arc::clone(text))).collect()
+    pub(super) fn snapshot(&self) -> Vec<(Source, CachedObject)> {
+        self.objects.iter().map(|((source, _), object)| (*source, object.clone())).collect()
     }
 }
 
@@ -108,54 +128,72 @@ fn kind_tag(source: Source) -> &'static str {
     }
 }
 
-/// Serializes the objects into the content of a cache file.
-pub(super) fn encode(objects: &[(Source, Arc<str>)], cluster: &str, at_ms: u64) -> Vec<u8> {
-    let mut body = String::new();
-    for (source, text) in objects {
-        body.push_str("{\"");
-        body.push_str(kind_tag(*source));
-        body.push_str("\":");
-        body.push_str(text);
-        body.push_str("}\n");
-    }
-    let sha256 = hex(digest(&SHA256, body.as_bytes()).as_ref());
-    let cluster = cluster.to_owned();
+/// Writes a cache file, and returns its size. A large cluster's file has over 50 MB, so each line is
+/// serialized twice instead of being kept: first for the checksum in the header.
+pub(super) fn encode(
+    objects: &[(Source, CachedObject)],
+    cluster: &str,
+    at_ms: u64,
+    out: &mut dyn Write,
+) -> io::Result<usize> {
+    let lines = objects.iter().map(|(source, object)| {
+        let tag = kind_tag(*source);
+        match object {
+            CachedObject::Pod(pod) => format!("{{\"{tag}\":{}}}\n", pod.to_json()),
+            CachedObject::Json(text) => format!("{{\"{tag}\":{text}}}\n"),
+        }
+    });
+    let mut digest = Context::new(&SHA256);
+    lines.clone().for_each(|line| digest.update(line.as_bytes()));
+    let (cluster, sha256) = (cluster.to_owned(), hex(digest.finish().as_ref()));
     let header = Header { form: FORMAT_VERSION, cluster, at_ms, objects: objects.len(), sha256 };
-    // A large cluster's body has over 50 MB, so it is not copied to a second buffer.
-    body.insert_str(0, &(serde_json::to_string(&header).unwrap_or_default() + "\n"));
-    body.into_bytes()
+    let mut size = 0;
+    for line in [serde_json::to_string(&header)? + "\n"].into_iter().chain(lines) {
+        out.write_all(line.as_bytes())?;
+        size += line.len();
+    }
+    Ok(size)
 }
 
-/// Parses a cache file, and returns the objects that `keep` selects. Fails unless the whole file is
-/// intact and belongs to `cluster`.
+/// Parses a cache file. Fails unless the whole file is intact and belongs to `cluster`.
 pub(super) fn decode(
-    content: &[u8],
+    mut content: impl BufRead,
     cluster: &str,
-    keep: impl Fn(&Body) -> bool,
+    pods: Pods<'_>,
 ) -> Result<LoadedCache, CacheError> {
     let damaged = |why: String| CacheError::Damaged(why);
-    let end = content.iter().position(|byte| *byte == b'\n').unwrap_or(content.len());
-    let (header, body) = content.split_at(end);
-    let header: Value = serde_json::from_slice(header).map_err(|e| damaged(e.to_string()))?;
+    let mut next_line = || {
+        let mut line = Vec::new();
+        content.read_until(b'\n', &mut line).map_err(|e| CacheError::Unreadable(e.to_string()))?;
+        String::from_utf8(line).map_err(|e| damaged(e.to_string()))
+    };
+    let header: Value = serde_json::from_str(&next_line()?).map_err(|e| damaged(e.to_string()))?;
     let version = header.get("form").and_then(Value::as_u64).unwrap_or(0);
     if version != u64::from(FORMAT_VERSION) {
         return Err(CacheError::UnsupportedFormat(u32::try_from(version).unwrap_or(u32::MAX)));
     }
     let header: Header = serde_json::from_value(header).map_err(|e| damaged(e.to_string()))?;
-    let body = body.get(1..).unwrap_or_default();
-    if hex(digest(&SHA256, body).as_ref()) != header.sha256 {
-        return Err(damaged("checksum mismatch".to_owned()));
-    }
     if header.cluster != cluster {
         return Err(CacheError::OtherCluster(header.cluster));
     }
-    let (mut objects, mut count) = (Vec::new(), 0);
-    for line in body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-        let (id, parsed) = decode_line(line).map_err(damaged)?;
+    let (mut objects, mut count, mut digest) = (Vec::new(), 0, Context::new(&SHA256));
+    while let line = next_line()?
+        && !line.is_empty()
+    {
+        digest.update(line.as_bytes());
         count += 1;
-        if keep(&parsed.body) {
-            objects.push((id, parsed));
+        let is_wanted = match pods {
+            _ if !line.starts_with(r#"{"pod":"#) => true,
+            Pods::All => true,
+            Pods::None => false,
+            Pods::Containing(text) => line.contains(text),
+        };
+        if is_wanted {
+            objects.push(decode_line(line.as_bytes()).map_err(damaged)?);
         }
+    }
+    if hex(digest.finish().as_ref()) != header.sha256 {
+        return Err(damaged("checksum mismatch".to_owned()));
     }
     if count != header.objects {
         return Err(damaged(format!("{count} objects instead of {}", header.objects)));
@@ -190,21 +228,17 @@ fn parse_object<T: serde::de::DeserializeOwned + Trim>(
 
 /// Reads the cache file. Returns `None` if it does not exist. An unusable file is logged and
 /// treated as absent.
-pub(super) fn load(
-    path: &Path,
-    cluster: &str,
-    keep: impl Fn(&Body) -> bool,
-) -> Option<LoadedCache> {
-    let read = || -> io::Result<Vec<u8>> {
+pub(super) fn load(path: &Path, cluster: &str, pods: Pods<'_>) -> Option<LoadedCache> {
+    let open = || {
         if std::fs::metadata(path)?.len() > MAX_FILE_SIZE {
             return Err(io::Error::other("the file is too large to be a policy cache"));
         }
-        std::fs::read(path)
+        std::fs::File::open(path)
     };
-    let found = match read() {
+    let found = match open() {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return None,
         Err(e) => Err(CacheError::Unreadable(e.to_string())),
-        Ok(content) => decode(&content, cluster, keep),
+        Ok(file) => decode(BufReader::new(file), cluster, pods),
     };
     match found {
         Ok(cached) => Some(cached),
@@ -221,14 +255,13 @@ pub(super) fn load(
 
 /// Returns the addresses that the cache file records for the pods of `node`.
 pub fn cached_pod_addresses(path: &Path, cluster: &str, node: &str) -> Vec<IpAddr> {
-    let is_local =
-        |body: &Body| matches!(body, Body::Pod(pod) if pod.node.as_deref() == Some(node));
-    let objects = load(path, cluster, is_local).map(|cached| cached.objects).unwrap_or_default();
+    let cached = load(path, cluster, Pods::Containing(&format!("\"{node}\"")));
+    let objects = cached.map(|cached| cached.objects).unwrap_or_default();
     let pods = objects.into_iter().filter_map(|(_, parsed)| match parsed.body {
-        Body::Pod(pod) if !pod.host_network => Some(pod),
+        Body::Pod(pod) if !pod.host_network && pod.node.as_deref() == Some(node) => Some(pod),
         _ => None,
     });
-    pods.flat_map(|pod| pod.addresses.into_vec()).collect()
+    pods.flat_map(|pod| pod.addresses.to_vec()).collect()
 }
 
 #[cfg(test)]

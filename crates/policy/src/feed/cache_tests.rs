@@ -6,7 +6,14 @@ use weft_testkit::TempDir;
 
 const CLUSTER: &str = "c1";
 
-fn sample_objects() -> Vec<(Source, Arc<str>)> {
+fn encode(objects: &[(Source, CachedObject)], cluster: &str, at_ms: u64) -> Vec<u8> {
+    let mut content = Vec::new();
+    let size = super::encode(objects, cluster, at_ms, &mut content).unwrap();
+    assert_eq!(size, content.len());
+    content
+}
+
+fn sample_objects() -> Vec<(Source, CachedObject)> {
     let pod = json!({
         "metadata": { "namespace": "shop", "name": "web", "uid": "u", "labels": { "a": "b" } },
         "spec": { "nodeName": "n1", "containers": [{ "ports": [{ "name": "http", "containerPort": 80 }] }] },
@@ -29,26 +36,31 @@ fn sample_objects() -> Vec<(Source, Arc<str>)> {
         (Source::Policies, policy),
         (Source::ClusterPolicies, cluster_policy),
     ]
-    .map(|(source, object)| (source, object.to_string().into()))
+    .map(|(source, object)| (source, CachedObject::Json(object.to_string().into())))
     .to_vec()
 }
 
 #[test]
 fn objects_survive_a_round_trip() {
     let content = encode(&sample_objects(), CLUSTER, 7);
-    let found = decode(&content, CLUSTER, |_| true).unwrap();
+    let found = decode(&content[..], CLUSTER, Pods::All).unwrap();
     assert_eq!((found.at_ms, found.objects.len()), (7, 5));
     let Body::Pod(pod) = &found.objects[0].1.body else { panic!("{found:?}") };
     assert_eq!((pod.addresses.len(), &*pod.ports[0].name), (2, "http"));
     let Body::Policy(policy) = &found.objects[3].1.body else { panic!("{found:?}") };
     assert_eq!(policy.problems.len(), 2, "the problems are reported again");
     assert_eq!(&*found.objects[3].0.1, "shop/odd");
-    // Encoding the decoded objects gives the same content.
+    assert_eq!(decode(&content[..], CLUSTER, Pods::None).unwrap().objects.len(), 4);
     let mut cache = ObjectCache::default();
     for ((source, key), known) in found.objects {
         cache.apply(&Op::Put(source, key, known));
     }
-    assert_eq!(encode(&cache.snapshot(), CLUSTER, 7), content);
+    // The objects of the next file change nothing.
+    let next = decode(&encode(&cache.snapshot(), CLUSTER, 7)[..], CLUSTER, Pods::All).unwrap();
+    assert_eq!(next.objects.len(), 5);
+    for ((source, key), known) in next.objects {
+        cache.apply(&Op::Put(source, key, known));
+    }
     assert_eq!(cache.changes, 5);
     let op: Op<ParsedObject> = Op::Remove(Source::OtherPods, "shop/web".into());
     cache.apply(&op);
@@ -60,28 +72,28 @@ fn objects_survive_a_round_trip() {
 fn unusable_files_are_rejected_with_a_reason() {
     let content = encode(&sample_objects(), CLUSTER, 7);
     assert_eq!(
-        decode(&content, "c2", |_| true).unwrap_err(),
+        decode(&content[..], "c2", Pods::All).unwrap_err(),
         CacheError::OtherCluster(CLUSTER.into())
     );
     let later = String::from_utf8(content.clone()).unwrap().replace("\"form\":1", "\"form\":2");
     assert_eq!(
-        decode(later.as_bytes(), CLUSTER, |_| true).unwrap_err(),
+        decode(later.as_bytes(), CLUSTER, Pods::All).unwrap_err(),
         CacheError::UnsupportedFormat(2)
     );
-    assert!(matches!(decode(b"", CLUSTER, |_| true), Err(CacheError::Damaged(_))));
+    assert!(matches!(decode(&b""[..], CLUSTER, Pods::All), Err(CacheError::Damaged(_))));
     // The checksum is correct, but the object is invalid.
     for line in [r#"{"metadata":{}}"#, "3"] {
-        let content = encode(&[(Source::Nodes, line.into())], CLUSTER, 7);
+        let content = encode(&[(Source::Nodes, CachedObject::Json(line.into()))], CLUSTER, 7);
         assert!(
-            matches!(decode(&content, CLUSTER, |_| true), Err(CacheError::Damaged(_))),
+            matches!(decode(&content[..], CLUSTER, Pods::All), Err(CacheError::Damaged(_))),
             "{line}"
         );
     }
     let dir = TempDir::new();
     let path = dir.join("policy.json");
-    assert!(load(&path, CLUSTER, |_| true).is_none());
+    assert!(load(&path, CLUSTER, Pods::All).is_none());
     std::fs::write(&path, &content).unwrap();
-    assert!(load(&path, CLUSTER, |_| true).is_some() && load(&path, "c2", |_| true).is_none());
+    assert!(load(&path, CLUSTER, Pods::All).is_some() && load(&path, "c2", Pods::All).is_none());
     assert_eq!(cached_pod_addresses(&path, CLUSTER, "n1").len(), 2);
     assert!(cached_pod_addresses(&path, CLUSTER, "n2").is_empty());
 }
@@ -96,7 +108,7 @@ proptest! {
         } else {
             content[at] ^= 1 << bit;
         }
-        match decode(&content, CLUSTER, |_| true) {
+        match decode(&content[..], CLUSTER, Pods::All) {
             Err(_) => {}
             // A changed timestamp in the header is not covered by the checksum.
             Ok(found) => prop_assert!(!cut && found.at_ms != 7, "{} is not noticed", at),
@@ -105,6 +117,6 @@ proptest! {
 
     #[test]
     fn no_content_makes_it_panic(content in prop::collection::vec(any::<u8>(), 0..200)) {
-        let _ = decode(&content, CLUSTER, |_| true);
+        let _ = decode(&content[..], CLUSTER, Pods::All);
     }
 }

@@ -138,19 +138,21 @@ impl State {
 struct Snapshot {
     cluster: String,
     at_ms: u64,
-    objects: Vec<(Source, Arc<str>)>,
+    objects: Vec<(Source, cache::CachedObject)>,
 }
 
 impl Snapshot {
     /// Replaces the file, and returns its size. An error starts with the path.
     fn write(&self, path: &Path) -> io::Result<usize> {
-        let content = cache::encode(&self.objects, &self.cluster, self.at_ms);
-        if let Err(error) = files::replace(path, &content, files::PRIVATE_MODE) {
+        let written = files::replace_with(path, files::PRIVATE_MODE, |out| {
+            cache::encode(&self.objects, &self.cluster, self.at_ms, out)
+        });
+        let bytes = written.map_err(|error| {
             // Remove the stale file, which would be trusted no matter how long writes keep failing.
             let _ = std::fs::remove_file(path);
-            return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
-        }
-        let (objects, bytes) = (self.objects.len(), content.len());
+            io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+        })?;
+        let objects = self.objects.len();
         tracing::debug!(objects, bytes, "policy cache write finished");
         Ok(bytes)
     }
@@ -237,7 +239,8 @@ mod tests {
         std::fs::create_dir(dir.join("missing")).unwrap();
         state.cache_writer.file.flush().unwrap();
         assert!(
-            state.cache_writer.condition().is_none() && cache::load(&path, "c", |_| true).is_some()
+            state.cache_writer.condition().is_none()
+                && cache::load(&path, "c", cache::Pods::All).is_some()
         );
     }
 
@@ -320,6 +323,6 @@ mod tests {
         });
         let state = lock(&state);
         assert_eq!(state.cache_writer.last_snapshot.map(|(changes, _)| changes), Some(100));
-        assert!(file.error().is_none() && cache::load(&path, "c", |_| true).is_some());
+        assert!(file.error().is_none() && cache::load(&path, "c", cache::Pods::All).is_some());
     }
 }

@@ -35,7 +35,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use weft_proto::api::Condition;
 
-use self::cache::{LoadedCache, ObjectCache};
+use self::cache::{LoadedCache, ObjectCache, Pods};
 use self::core::{Core, Object, Op, SelectsNodes, Source};
 use self::crd_upgrade::PolicyVersions;
 use self::item::Item;
@@ -64,14 +64,14 @@ const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(15);
 /// The parsed fields of an object that are relevant to policy.
 #[derive(Debug, Clone)]
 enum Body {
-    Pod(Box<Pod>),
-    Namespace(Namespace),
-    Node(Node),
+    Pod(Arc<Pod>),
+    Namespace(Box<Namespace>),
+    Node(Box<Node>),
     Policy(Box<NetworkPolicy>),
     ClusterPolicy(Box<ClusterPolicy>),
 }
 
-/// A parsed object, and its trimmed JSON for the cache.
+/// A parsed object, and its trimmed JSON for the cache. A pod has no JSON.
 #[derive(Debug, Clone)]
 struct ParsedObject {
     body: Body,
@@ -79,16 +79,16 @@ struct ParsedObject {
 }
 
 impl ParsedObject {
-    fn pod(pod: Pod, text: Arc<str>) -> Self {
-        Self { body: Body::Pod(Box::new(pod)), json: text }
+    fn pod(pod: Pod, _: Arc<str>) -> Self {
+        Self { body: Body::Pod(pod.into_shared()), json: Arc::default() }
     }
 
     fn namespace(namespace: Namespace, text: Arc<str>) -> Self {
-        Self { body: Body::Namespace(namespace), json: text }
+        Self { body: Body::Namespace(Box::new(namespace)), json: text }
     }
 
     fn node(node: Node, text: Arc<str>) -> Self {
-        Self { body: Body::Node(node), json: text }
+        Self { body: Body::Node(Box::new(node)), json: text }
     }
 
     fn policy(policy: NetworkPolicy, text: Arc<str>) -> Self {
@@ -269,7 +269,7 @@ impl Feed {
         cache: Option<(PathBuf, String)>,
     ) {
         // The pods are most of a large cache, and are loaded only if the API server fails.
-        let without_pods = load_cache(cache.clone(), |body| !matches!(body, Body::Pod(_))).await;
+        let without_pods = load_cache(cache.clone(), Pods::None).await;
         let mut cache = cache.filter(|_| without_pods.is_some());
         let versions = Arc::new(PolicyVersions::default());
         if let Some(cached) = without_pods {
@@ -312,7 +312,7 @@ impl Feed {
                 None => cache = None,
                 Some(false) => {}
                 Some(true) => {
-                    if let Some(cached) = load_cache(cache.take(), |_| true).await {
+                    if let Some(cached) = load_cache(cache.take(), Pods::All).await {
                         self.shared.apply_cache(cached);
                     }
                 }
@@ -321,13 +321,10 @@ impl Feed {
     }
 }
 
-/// Reads the objects that `keep` selects from a cache file, given as its path and cluster ID.
-async fn load_cache(
-    file: Option<(PathBuf, String)>,
-    keep: fn(&Body) -> bool,
-) -> Option<LoadedCache> {
+/// Reads a cache file, given as its path and cluster ID.
+async fn load_cache(file: Option<(PathBuf, String)>, pods: Pods<'static>) -> Option<LoadedCache> {
     let (path, cluster) = file?;
-    weft_host::machine::blocking(move || cache::load(&path, &cluster, keep)).await.ok()?
+    weft_host::machine::blocking(move || cache::load(&path, &cluster, pods)).await.ok()?
 }
 
 /// Returns the delay before a newly needed watch starts. If the feed was already synced, the first
@@ -486,9 +483,9 @@ fn convert_update<T: DeserializeOwned + Trim>(
 fn to_change(op: Op<ParsedObject>) -> Change {
     match op {
         Op::Put(_, _, parsed) => match parsed.body {
-            Body::Pod(pod) => Change::Pod(*pod),
-            Body::Namespace(namespace) => Change::Namespace(namespace),
-            Body::Node(node) => Change::Node(node),
+            Body::Pod(pod) => Change::Pod(pod),
+            Body::Namespace(namespace) => Change::Namespace(*namespace),
+            Body::Node(node) => Change::Node(*node),
             Body::Policy(policy) => Change::Policy(*policy),
             Body::ClusterPolicy(policy) => Change::ClusterPolicy(*policy),
         },

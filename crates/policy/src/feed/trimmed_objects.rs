@@ -3,9 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::objects::{
-    ClusterPolicy, MIRROR_ANNOTATION, Namespace, NetworkPolicy, Node, Owner, Pod,
-};
+use crate::objects::{ClusterPolicy, Namespace, NetworkPolicy, Node, Pod};
 
 /// An object type whose JSON can be trimmed.
 pub(super) trait Trim {
@@ -43,58 +41,10 @@ fn object<const N: usize>(parts: [Option<(String, Value)>; N]) -> Value {
 }
 
 impl Trim for Pod {
-    fn trim(pod: &Value) -> Value {
-        let lists = ["containers", "initContainers"];
-        let mut spec = trim_member(pod, "spec", &["nodeName", "hostNetwork", lists[0], lists[1]]);
-        if let Some((_, Value::Object(spec))) = &mut spec
-            && let Some(ports) = named_ports(lists.map(|list| spec.get(list)))
-        {
-            lists.iter().for_each(|list| drop(spec.remove(*list)));
-            if !ports.is_empty() {
-                spec.insert("containers".to_owned(), serde_json::json!([{ "ports": ports }]));
-            }
-        }
-        let mut meta = meta(pod, &["labels", "creationTimestamp", "deletionTimestamp"]);
-        // Annotations can be large, and only one of them is needed.
-        if let Some((_, Value::Object(meta))) = &mut meta
-            && let Value::Object(one) =
-                object([trim_member(&pod["metadata"], "annotations", &[MIRROR_ANNOTATION])])
-        {
-            meta.extend(one);
-        }
-        let restart_policy = &pod["spec"]["restartPolicy"];
-        if let Some(owner) = Owner::find(&pod["metadata"]["ownerReferences"], restart_policy) {
-            if let Some((_, Value::Object(meta))) = &mut meta {
-                let references = serde_json::json!([{ "kind": owner.kind, "name": owner.name }]);
-                meta.insert("ownerReferences".to_owned(), references);
-            }
-            if let Some((_, Value::Object(spec))) = &mut spec
-                && owner.is_run
-            {
-                spec.insert("restartPolicy".to_owned(), restart_policy.clone());
-            }
-        }
-        object([meta, spec, trim_member(pod, "status", &["phase", "podIP", "podIPs"])])
+    /// Keeps nothing, because the JSON would double a pod's memory. The cache uses [`Pod::to_json`].
+    fn trim(_: &Value) -> Value {
+        Value::Null
     }
-}
-
-/// Returns all named ports, or `None` if the container lists are malformed.
-fn named_ports(lists: [Option<&Value>; 2]) -> Option<Vec<Value>> {
-    let mut named = Vec::new();
-    for container in lists.into_iter().flatten().map(Value::as_array) {
-        for container in container? {
-            let Some(ports) = container.as_object()?.get("ports").filter(|p| !p.is_null()) else {
-                continue;
-            };
-            for port in ports.as_array()? {
-                let port = pick(port.as_object()?, &["name", "protocol", "containerPort"]);
-                if port.contains_key("name") {
-                    named.push(Value::Object(port));
-                }
-            }
-        }
-    }
-    Some(named)
 }
 
 impl Trim for Namespace {
@@ -141,6 +91,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::objects::MIRROR_ANNOTATION;
+
+    fn trim_pod(object: &Value) -> Value {
+        serde_json::from_value::<Pod>(object.clone()).unwrap().to_json()
+    }
+
+    fn assert_pod_round_trips(object: &Value) {
+        let Ok(pod) = serde_json::from_value::<Pod>(object.clone()) else { return };
+        assert_eq!(serde_json::from_value::<Pod>(pod.to_json()).unwrap(), pod, "{object}");
+    }
 
     fn assert_trim_is_lossless<T: DeserializeOwned + Trim + PartialEq + std::fmt::Debug>(
         object: &Value,
@@ -174,8 +134,8 @@ mod tests {
             "status": { "phase": "Running", "podIP": "10.32.0.2", "podIPs": [{ "ip": "10.32.0.2" }],
                 "conditions": [] },
         });
-        assert_trim_is_lossless::<Pod>(&pod);
-        let text = Pod::trim(&pod).to_string();
+        assert_pod_round_trips(&pod);
+        let text = trim_pod(&pod).to_string();
         assert!(text.len() < 400 && !text.contains("annotations"), "{} bytes: {text}", text.len());
         let mut owned = pod.clone();
         owned["metadata"]["ownerReferences"] = json!([
@@ -183,16 +143,20 @@ mod tests {
             { "kind": "Workflow", "name": "etl", "uid": "5f2c", "controller": true },
         ]);
         owned["spec"]["restartPolicy"] = json!("Never");
-        assert_trim_is_lossless::<Pod>(&owned);
+        assert_pod_round_trips(&owned);
         assert_eq!(
-            Pod::trim(&owned)["metadata"]["ownerReferences"],
+            trim_pod(&owned)["metadata"]["ownerReferences"],
             json!([{ "kind": "Workflow", "name": "etl" }])
         );
+        owned["metadata"]["deletionTimestamp"] = json!("2026-02-03T04:05:07Z");
+        owned["spec"]["hostNetwork"] = json!(true);
+        owned["status"]["phase"] = json!("Failed");
+        assert_pod_round_trips(&owned);
         let mut mirror = pod;
         mirror["metadata"]["annotations"][MIRROR_ANNOTATION] = json!("5f2c");
-        assert_trim_is_lossless::<Pod>(&mirror);
+        assert_pod_round_trips(&mirror);
         assert_eq!(
-            Pod::trim(&mirror)["metadata"]["annotations"],
+            trim_pod(&mirror)["metadata"]["annotations"],
             json!({ MIRROR_ANNOTATION: "5f2c" })
         );
     }
@@ -255,12 +219,12 @@ mod tests {
         #[test]
         fn trimmed_objects_parse_to_the_same_value(meta in arbitrary_json(), spec in arbitrary_json(), status in arbitrary_json()) {
             let mut object = json!({ "metadata": meta, "spec": spec, "status": status });
-            assert_trim_is_lossless::<Pod>(&object);
+            assert_pod_round_trips(&object);
             assert_trim_is_lossless::<Node>(&object);
             assert_trim_is_lossless::<Namespace>(&object);
             // An object with a name parses, whatever else it contains.
             object["metadata"] = json!({ "name": "x", "namespace": "n", "labels": { "a": "b" } });
-            assert_trim_is_lossless::<Pod>(&object);
+            assert_pod_round_trips(&object);
             assert_trim_is_lossless::<Node>(&object);
             assert_trim_is_lossless::<NetworkPolicy>(&object);
             assert_trim_is_lossless::<ClusterPolicy>(&object);

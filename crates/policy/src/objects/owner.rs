@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use super::text::Text;
+use super::text::{Text, intern};
 
 const MAX_NAME_LEN: usize = 253;
 
 /// The controller in a pod's `ownerReferences`, or else its first owner.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Owner {
     /// `kind`.
     pub kind: Text,
@@ -24,7 +24,7 @@ impl Owner {
         let references = references.as_array()?;
         let controller = references.iter().find(|reference| reference["controller"] == true);
         let owner = controller.or(references.first())?;
-        let field = |name: &str| owner[name].as_str().filter(|text| is_name(text)).map(Text::from);
+        let field = |name: &str| owner[name].as_str().filter(|text| is_name(text)).map(intern);
         Some(Self {
             kind: field("kind")?,
             name: field("name")?,

@@ -2,21 +2,22 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use super::json::{Meta, null_default};
 use super::owner::Owner;
-use super::text::{Interner, Labels, Text};
+use super::text::{Interner, Labels, Text, intern};
 use crate::state::Protocol;
 
 /// Annotation of a mirror pod that contains the UID of the static pod on its node.
 pub const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 /// A creation time that can only be compared. [`Timestamp::default`] means unknown.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Timestamp(u64);
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Timestamp(pub(super) u64);
 
 impl Timestamp {
     /// Parses an RFC 3339 time in UTC with whole seconds, which is what the API server writes.
@@ -27,7 +28,7 @@ impl Timestamp {
 }
 
 /// `status.phase`, reduced to whether the pod has terminated.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Phase {
     /// Pending, Running, Unknown, or any phase that is added in the future.
     #[default]
@@ -70,7 +71,7 @@ impl fmt::Display for PodRef {
 }
 
 /// The fields of a `v1/Pod` that policy needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Pod {
     /// `metadata.namespace` and `.name`.
     pub key: PodRef,
@@ -105,19 +106,10 @@ impl Pod {
         self.uid.is_empty() || *self.uid == *given || self.static_uid.as_deref() == Some(given)
     }
 
-    pub(crate) fn intern(&mut self, interner: &mut Interner) {
-        interner.intern(&mut self.key.namespace);
-        self.labels.intern(interner);
-        if let Some(node) = &mut self.node {
-            interner.intern(node);
-        }
-        if let Some(owner) = &mut self.owner {
-            interner.intern(&mut owner.kind);
-            interner.intern(&mut owner.name);
-        }
-        for port in &mut self.ports {
-            interner.intern(&mut port.name);
-        }
+    /// Returns the shared copy, so that listing unchanged pods again takes no more memory.
+    pub(crate) fn into_shared(self) -> Arc<Self> {
+        static PODS: Interner<Pod> = Interner::new();
+        PODS.intern(Arc::new(self))
     }
 }
 
@@ -210,14 +202,14 @@ impl<'de> Deserialize<'de> for Pod {
         let finished = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
         Ok(Self {
             key: PodRef {
-                namespace: metadata.namespace().into(),
+                namespace: intern(metadata.namespace()),
                 name: metadata.name::<D::Error>("Pod")?.into(),
             },
             uid: metadata.uid.unwrap_or_default().into(),
             static_uid: metadata.annotations.mirror.map(Into::into),
             labels: metadata.labels.into_iter().collect(),
             owner: Owner::find(&metadata.owner_references, &spec.restart_policy).map(Box::new),
-            node: spec.node_name.filter(|name| !name.is_empty()).map(Into::into),
+            node: spec.node_name.as_deref().filter(|name| !name.is_empty()).map(intern),
             host_network: spec.host_network.unwrap_or(false),
             ports: ports.into(),
             addresses: addresses.into(),
@@ -233,6 +225,6 @@ impl ContainerPort {
         let name = self.name.as_deref().filter(|name| !name.is_empty())?;
         let protocol = Protocol::parse(self.protocol.as_deref().unwrap_or("TCP"))?;
         let port = u16::try_from(self.container_port).ok().filter(|port| *port != 0)?;
-        Some(NamedPort { name: name.into(), protocol, port })
+        Some(NamedPort { name: intern(name), protocol, port })
     }
 }

@@ -2,14 +2,23 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
-use std::sync::Arc;
+use std::hash::Hash;
+use std::sync::{Arc, LazyLock, Mutex};
 
-/// A reference-counted string, which [`Interner`] deduplicates across objects.
+use weft_host::lock;
+
+/// A reference-counted string.
 pub type Text = Arc<str>;
 
-/// Labels, sorted by key.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Labels(Box<[(Text, Text)]>);
+/// Returns the shared copy of a string that many objects have.
+pub(super) fn intern(text: &str) -> Text {
+    static TEXTS: Interner<str> = Interner::new();
+    TEXTS.intern(text.into())
+}
+
+/// Labels, sorted by key. Objects with the same labels share one copy.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub struct Labels(Arc<[(Text, Text)]>);
 
 impl Labels {
     /// Returns the value of `key`.
@@ -22,13 +31,6 @@ impl Labels {
     pub fn iter(&self) -> impl Iterator<Item = (&Text, &Text)> {
         self.0.iter().map(|(key, value)| (key, value))
     }
-
-    pub(crate) fn intern(&mut self, interner: &mut Interner) {
-        for (key, value) in &mut self.0 {
-            interner.intern(key);
-            interner.intern(value);
-        }
-    }
 }
 
 impl fmt::Debug for Labels {
@@ -39,30 +41,53 @@ impl fmt::Debug for Labels {
 
 impl FromIterator<(String, String)> for Labels {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(pairs: I) -> Self {
+        static LABELS: Interner<[(Text, Text)]> = Interner::new();
         let sorted: BTreeMap<String, String> = pairs.into_iter().collect();
-        Self(sorted.into_iter().map(|(k, v)| (k.into(), v.into())).collect())
+        Self(LABELS.intern(sorted.iter().map(|(k, v)| (intern(k), intern(v))).collect()))
     }
 }
 
-/// Keeps one copy of each string. Unreferenced strings are dropped whenever the table has doubled
-/// in size since the last sweep.
-#[derive(Debug, Default)]
-pub struct Interner {
-    texts: HashSet<Text>,
+/// Keeps one copy of each value. Unreferenced values are dropped whenever the table has grown by an
+/// eighth.
+pub(super) struct Interner<T: ?Sized>(LazyLock<Mutex<InternTable<T>>>);
+
+struct InternTable<T: ?Sized> {
+    values: HashSet<Arc<T>>,
     sweep_at: usize,
 }
 
-impl Interner {
-    /// Replaces `text` with the shared copy.
-    pub fn intern(&mut self, text: &mut Text) {
-        if let Some(known) = self.texts.get(text) {
-            *text = known.clone();
-            return;
+impl<T: ?Sized + Eq + Hash> Interner<T> {
+    pub(super) const fn new() -> Self {
+        Self(LazyLock::new(|| Mutex::new(InternTable { values: HashSet::new(), sweep_at: 0 })))
+    }
+
+    /// Returns the shared copy of `value`.
+    pub(super) fn intern(&self, value: Arc<T>) -> Arc<T> {
+        let mut table = lock(&self.0);
+        if let Some(known) = table.values.get(&value) {
+            return known.clone();
         }
-        if self.texts.len() >= self.sweep_at.max(1024) {
-            self.texts.retain(|known| Arc::strong_count(known) > 1);
-            self.sweep_at = self.texts.len() * 2;
+        if table.values.len() >= table.sweep_at {
+            table.values.retain(|known| Arc::strong_count(known) > 1);
+            table.sweep_at = table.values.len() * 9 / 8;
         }
-        self.texts.insert(text.clone());
+        table.values.insert(value.clone());
+        value
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_values_are_shared_and_unused_ones_are_dropped() {
+        let interner = Interner::new();
+        let kept = Vec::from_iter((0..800).map(|number| interner.intern(Arc::new(number))));
+        for number in 0..10_000 {
+            interner.intern(Arc::new(number));
+        }
+        assert!(lock(&interner.0).values.len() <= 900);
+        assert!(Arc::ptr_eq(&kept[7], &interner.intern(Arc::new(7))));
     }
 }

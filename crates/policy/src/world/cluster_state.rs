@@ -4,14 +4,15 @@ pub(super) mod reported_addresses;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weft_proto::attachment::TRUNCATION_MARK;
 
 use super::compile::{self, SelectedPolicies};
+use super::label_index::LabelIndex;
 use super::{Change, Missing};
 use crate::objects::{
-    ClusterPolicy, Interner, Labels, LocalPod, Namespace, NetworkPolicy, Node, Phase, Pod, PodRef,
-    Text,
+    ClusterPolicy, Labels, LocalPod, Namespace, NetworkPolicy, Node, Phase, Pod, PodRef, Text,
 };
 use crate::state::{Direction, Slot};
 use crate::world::cluster_state::reported_addresses::NodeReportedAddresses;
@@ -21,7 +22,7 @@ use crate::world::cluster_state::reported_addresses::NodeReportedAddresses;
 pub(crate) struct NamespaceState {
     /// `None` while the Namespace object is unknown.
     pub(crate) labels: Option<Labels>,
-    pub(crate) pods: HashMap<Text, Pod>,
+    pub(crate) pods: HashMap<Text, Arc<Pod>>,
     pub(crate) policies: BTreeMap<Text, NetworkPolicy>,
 }
 
@@ -40,7 +41,7 @@ pub(crate) struct AddressState {
 
 #[derive(Debug, Default)]
 pub(crate) struct ClusterState {
-    interner: Interner,
+    pub(super) labels: LabelIndex,
     pub(crate) namespaces: HashMap<Text, NamespaceState>,
     pub(crate) nodes: BTreeMap<Text, Node>,
     /// The overlay address of each node, with the node's other addresses.
@@ -56,7 +57,8 @@ pub(crate) struct ClusterState {
     leases_of: HashMap<PodRef, BTreeSet<Text>>,
     /// Leases with a truncated pod name whose pod has not been found yet.
     truncated: BTreeSet<Text>,
-    pub(crate) addresses: HashMap<IpAddr, AddressState>,
+    /// The values are boxed, because a map whose keys keep changing is up to three quarters empty.
+    pub(crate) addresses: HashMap<IpAddr, Box<AddressState>>,
     /// Pods with addresses that their nodes have reported, but the API server has not.
     pub(super) reported: HashMap<PodRef, NodeReportedAddresses>,
 }
@@ -71,6 +73,8 @@ pub(super) struct Touched {
     pub(super) subjects: BTreeSet<IpAddr>,
     /// Namespaces that have lost a local pod.
     pub(super) namespaces: BTreeSet<Text>,
+    /// Namespaces whose NetworkPolicies have changed.
+    pub(super) policy_namespaces: BTreeSet<Text>,
     /// True if any node changed.
     pub(super) nodes: bool,
     /// Overlay addresses that were added or removed, or whose node's other addresses changed.
@@ -175,24 +179,21 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn set_pod(&mut self, key: &PodRef, mut new: Option<Pod>, touched: &mut Touched) {
+    pub(super) fn set_pod(&mut self, key: &PodRef, new: Option<Arc<Pod>>, touched: &mut Touched) {
         if new.is_none() {
             self.reported.remove(key);
         }
         let old = self.pod(key);
-        if old == new.as_ref() {
+        if old == new.as_deref() {
             return;
         }
-        for pod in old.into_iter().chain(&new) {
+        for pod in old.into_iter().chain(new.as_deref()) {
             touched.addresses.extend(pod.addresses.iter().copied());
         }
         let leased = self.leased_to(key);
         touched.addresses.extend(leased.clone());
         touched.subjects.extend(leased);
         let old_claims = self.claims(key);
-        if let Some(pod) = &mut new {
-            pod.intern(&mut self.interner);
-        }
         let new_claims: Vec<IpAddr> = new
             .iter()
             .filter(|pod| can_own_address(pod))
@@ -208,13 +209,12 @@ impl ClusterState {
             claims.push(key.clone());
         }
         let namespace = self.namespaces.entry(key.namespace.clone()).or_default();
-        match new {
-            Some(pod) => {
-                namespace.pods.insert(pod.key.name.clone(), pod);
-            }
-            None => {
-                namespace.pods.remove(&key.name);
-            }
+        if let Some(old) = namespace.pods.remove(&key.name) {
+            self.labels.remove(&old);
+        }
+        if let Some(pod) = new {
+            self.labels.insert(&pod);
+            namespace.pods.insert(pod.key.name.clone(), pod);
         }
         self.remove_namespace_if_empty(&key.namespace);
         // A lease with a truncated name may belong to this pod.
@@ -231,9 +231,6 @@ impl ClusterState {
             return;
         }
         namespace.labels = labels;
-        if let Some(labels) = &mut namespace.labels {
-            labels.intern(&mut self.interner);
-        }
         touched
             .addresses
             .extend(namespace.pods.values().flat_map(|pod| pod.addresses.iter().copied()));
@@ -270,6 +267,7 @@ impl ClusterState {
                 touched.subjects.extend(lease.addresses.iter().copied());
             }
         }
+        touched.policy_namespaces.insert(namespace.clone());
         let policies = &mut self.namespaces.entry(namespace.clone()).or_default().policies;
         match new {
             Some(policy) => {
@@ -365,7 +363,7 @@ impl ClusterState {
     fn with_full_name(&self, lease: LocalPod) -> LocalPod {
         let found = lease.pod.as_ref().and_then(|key| {
             let start = key.name.strip_suffix(TRUNCATION_MARK)?;
-            let is_match = |pod: &&Pod| match &lease.uid {
+            let is_match = |pod: &&Arc<Pod>| match &lease.uid {
                 Some(uid) if !pod.uid.is_empty() => pod.has_uid(uid),
                 _ => pod.addresses.iter().any(|address| lease.addresses.contains(address)),
             };
@@ -435,7 +433,7 @@ impl ClusterState {
     }
 
     pub(crate) fn pod(&self, key: &PodRef) -> Option<&Pod> {
-        self.namespaces.get(&key.namespace)?.pods.get(&key.name)
+        self.namespaces.get(&key.namespace)?.pods.get(&key.name).map(Arc::as_ref)
     }
 
     pub(crate) fn namespace_labels(&self, name: &Text) -> Option<&Labels> {

@@ -21,7 +21,11 @@ const MAX_ANSWER_READ_DELAY: Duration = Duration::from_millis(200);
 impl Change {
     /// Returns true for the frequent changes that cannot add a pod to the cluster's DNS pods.
     pub(crate) fn is_pod_outside_dns_namespace(&self) -> bool {
-        matches!(self, Self::Pod(Pod { key, .. }) | Self::PodGone(key) if *key.namespace != *DNS_NAMESPACE)
+        match self {
+            Self::Pod(pod) => *pod.key.namespace != *DNS_NAMESPACE,
+            Self::PodGone(key) => *key.namespace != *DNS_NAMESPACE,
+            _ => false,
+        }
     }
 }
 

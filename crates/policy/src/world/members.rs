@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use super::cluster_state::{ClusterState, NamespaceState};
 use super::groups::{PodGroup, Scope, SetDef, SetIndex};
 use super::update::CompiledState;
-use crate::objects::Pod;
 use crate::objects::selector::Selector;
 use crate::state::{Delta, Element, Protocol, SetId};
 
@@ -239,16 +238,16 @@ fn members_by_group(known: &ClusterState, groups: &[(u32, PodGroup)]) -> Vec<(u3
     let mut found = Vec::new();
     for (number, group) in groups {
         let mut visit = |namespace: &NamespaceState| {
-            let matching = |pod: &&Pod| group.pods.matches(&pod.labels);
-            for pod in namespace.pods.values().filter(matching) {
+            for pod in namespace.pods.values().filter(|pod| group.pods.matches(&pod.labels)) {
                 found.extend(known.addresses_of(pod).into_iter().map(|address| (*number, address)));
             }
         };
         match &group.scope {
             Scope::Named(name) => known.namespaces.get(name).into_iter().for_each(&mut visit),
-            Scope::Matching(selector) => known
-                .namespaces
-                .values()
+            Scope::Matching(selector) => (known.labels.candidate_namespaces(&group.pods))
+                .unwrap_or_else(|| known.namespaces.keys().collect())
+                .into_iter()
+                .filter_map(|name| known.namespaces.get(name))
                 .filter(|namespace| namespace.labels.as_ref().is_some_and(|l| selector.matches(l)))
                 .for_each(&mut visit),
         }

@@ -10,6 +10,7 @@ pub(super) mod compile;
 pub(crate) mod domains;
 mod families;
 mod groups;
+mod label_index;
 mod limits;
 mod members;
 mod merge;
@@ -22,6 +23,7 @@ mod update;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::Serialize;
 use weft_proto::api::{PolicyDirection, PolicyPod};
@@ -51,13 +53,13 @@ pub struct Settings {
 #[derive(Debug, Clone)]
 pub enum Change {
     /// A pod was created or updated.
-    Pod(Pod),
+    Pod(Arc<Pod>),
     /// A pod was deleted.
     PodGone(PodRef),
     /// A node reported which pod has one of its addresses.
     PodAddressReport(PodAddressReport),
     /// Replaces all pods, as at the end of a list.
-    AllPods(Vec<Pod>),
+    AllPods(Vec<Arc<Pod>>),
     /// A namespace was created or updated.
     Namespace(Namespace),
     /// A namespace was deleted.
@@ -114,6 +116,8 @@ pub struct World {
     pub(super) settings: Settings,
     pub(super) known: ClusterState,
     compiled: CompiledState,
+    /// The problems of the NetworkPolicies, for the namespaces that have any.
+    problems: BTreeMap<Text, Vec<Problem>>,
     /// What the local pods have resolved. It does not affect the compiled state.
     pub(super) resolved: resolved::ResolvedAddresses,
 }
@@ -125,6 +129,7 @@ impl World {
             settings,
             known: ClusterState::default(),
             compiled: CompiledState::default(),
+            problems: BTreeMap::new(),
             resolved: Default::default(),
         }
     }
@@ -132,6 +137,23 @@ impl World {
     /// Sets the address families of the pod network. They only affect the reported problems.
     pub(crate) fn set_families(&mut self, ipv4: bool, ipv6: bool) {
         (self.settings.ipv4, self.settings.ipv6) = (ipv4, ipv6);
+        for namespace in Vec::from_iter(self.known.namespaces.keys().cloned()) {
+            self.update_problems(&namespace);
+        }
+    }
+
+    fn update_problems(&mut self, namespace: &Text) {
+        let mut problems = Vec::new();
+        let state = self.known.namespaces.get(namespace);
+        for policy in state.into_iter().flat_map(|state| state.policies.values()) {
+            problems.extend(policy.problems.iter().cloned());
+            families::check_network_policy(policy, self.settings, &mut problems);
+        }
+        if problems.is_empty() {
+            self.problems.remove(namespace);
+        } else {
+            self.problems.insert(namespace.clone(), problems);
+        }
     }
 
     /// Applies one change and returns the resulting delta.
@@ -145,6 +167,7 @@ impl World {
         for change in changes {
             self.known.apply(change, &mut touched);
         }
+        touched.policy_namespaces.iter().for_each(|namespace| self.update_problems(namespace));
         self.known.enforce_limits(&mut touched);
         self.compiled.update(&mut self.known, self.settings.unknown, &touched)
     }
@@ -218,24 +241,12 @@ impl World {
     /// Returns the parts of policies that are not enforced as written, sorted by policy.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = self.known.limit_problems();
-        problems.extend(self.spec_problems());
-        problems.sort_unstable();
-        problems
-    }
-
-    /// Returns those [problems](Self::problems) that do not depend on any pod, unsorted.
-    pub(crate) fn spec_problems(&self) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        for policy in
-            self.known.namespaces.values().flat_map(|namespace| namespace.policies.values())
-        {
-            problems.extend(policy.problems.iter().cloned());
-            families::check_network_policy(policy, self.settings, &mut problems);
-        }
+        problems.extend(self.problems.values().flatten().cloned());
         for policy in &self.known.cluster_policies {
             problems.extend(policy.problems.iter().cloned());
             families::check_cluster_policy(policy, self.settings, &mut problems);
         }
+        problems.sort_unstable();
         problems
     }
 }

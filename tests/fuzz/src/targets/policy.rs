@@ -54,7 +54,7 @@ pub(super) fn objects(bytes: &[u8]) {
         let Ok(value) = serde_json::from_slice::<Value>(line) else { return Vec::new() };
         let kind = value.get("kind").and_then(Value::as_str).unwrap_or_default().to_owned();
         match kind.as_str() {
-            "Pod" => serde_json::from_value(value).map(|o: Pod| vec![Change::Pod(o)]),
+            "Pod" => serde_json::from_value(value).map(|o: Pod| vec![Change::Pod(o.into())]),
             "Namespace" => {
                 serde_json::from_value(value).map(|o: Namespace| vec![Change::Namespace(o)])
             }

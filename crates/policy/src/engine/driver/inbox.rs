@@ -41,7 +41,6 @@ impl Driver {
         if let Some(families) = families {
             self.inputs.world.set_families(families.v4, families.v6);
             self.inputs.report_cache = None;
-            self.inputs.spec_problems = None;
             self.add_families(families);
         }
         if generation != self.inputs.generation {
@@ -154,9 +153,6 @@ impl Driver {
         self.restrict_new_pods();
         self.inputs.report_cache = None;
         let has_only_other_pods = changes.iter().all(Change::is_pod_outside_dns_namespace);
-        if !has_only_other_pods {
-            self.inputs.spec_problems = None;
-        }
         let delta = if changes.is_empty() {
             Delta::default()
         } else {

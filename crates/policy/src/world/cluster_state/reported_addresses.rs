@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use crate::objects::{Pod, PodRef, Text};
 use crate::world::cluster_state::{ClusterState, Touched};
@@ -83,14 +84,14 @@ impl ClusterState {
         if reported.from_node.iter().all(|ip| reported.from_api.contains(ip)) {
             self.reported.remove(key);
         }
-        self.set_pod(key, Some(pod), touched);
+        self.set_pod(key, Some(pod.into()), touched);
     }
 
     /// Adds the addresses that only its node has reported to a pod from the API server.
-    pub(in crate::world) fn add_reported_addresses(&mut self, pod: &mut Pod) {
+    pub(in crate::world) fn add_reported_addresses(&mut self, pod: &mut Arc<Pod>) {
         let Some(reported) = self.reported.get(&pod.key) else { return };
         if reported.uid == pod.uid && reported.from_api == pod.addresses {
-            pod.addresses = reported.all();
+            Arc::make_mut(pod).addresses = reported.all();
         } else {
             self.reported.remove(&pod.key);
         }
