@@ -46,9 +46,9 @@ pub(crate) fn drop_invalid(ranges: &[IpNet], config: &DataplaneConfig, add: &mut
     for range in ranges {
         let family = Family::of_net(range);
         let inside = ranges.iter().filter(|range| Family::of_net(range) == family);
-        let pods = Rule::default().ip_version(family).invalid().source(*range);
+        let pods = Rule::default().ip_version(family).source(*range);
         let leaving = inside.fold(pods, |rule, range| rule.not_destination(*range));
-        add("forward", leaving.not_oif_prefix(BRIDGE).verdict(verdict, target));
+        add("forward", leaving.invalid().not_oif_prefix(BRIDGE).verdict(verdict, target));
     }
 }
 
