@@ -4,6 +4,7 @@
 
 pub mod active_since;
 pub mod aligned_timer;
+pub mod debug_log;
 pub mod demand;
 pub mod disk;
 pub mod files;
