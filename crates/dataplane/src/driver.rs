@@ -258,12 +258,14 @@ impl Driver {
             self.process_inbox();
         }
         if !self.schedule.debouncing && (route || nft) && self.read_notifications([route, nft]) {
+            tracing::debug!(route, nft, "a kernel notification triggers a reconciliation");
             self.debounce_reconcile();
         }
         let now = Instant::now();
         if now >= self.schedule.sysctl_check_at {
             self.schedule.sysctl_check_at = now + SYSCTL_CHECK_INTERVAL;
             if self.has_sysctl_drift() {
+                tracing::debug!("a changed sysctl triggers a reconciliation");
                 self.schedule.reconcile_at = now;
             }
             self.tick_fast_path()?;
@@ -580,11 +582,16 @@ impl Driver {
                     &self.cache.rules.elements,
                     &desired_elements,
                 );
+                tracing::debug!(
+                    elements = desired_elements.len(),
+                    "updated the sets of table weft"
+                );
                 self.cache.rules.elements = desired_elements;
                 return Ok(Some("restore nftables ruleset elements"));
             }
             // The cached state was outdated. The full replacement below does not depend on it.
         }
+        transaction::log_replacement(&self.cache.rules.table, &self.target.ruleset.table);
         transaction::replace(&mut self.sockets.nft, &self.target.ruleset, &desired_elements)
             .map_err(|e| nftables_error("replace table weft", e))?;
         conntrack::flush_missing_snat(&self.shared.sweeper, intent);

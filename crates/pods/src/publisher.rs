@@ -10,7 +10,7 @@ use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
 use weft_dataplane::intent::{Intent, IsolatedSubnet, Routes};
 use weft_health::MAX_SETTLING_PERIOD;
-use weft_host::lock;
+use weft_host::{debug_log, lock};
 use weft_policy::engine::EngineHandle;
 use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
@@ -88,6 +88,12 @@ impl IntentPublisher {
             let isolated = intent::isolated_subnets(&ledger, self.me, leases);
             Intent { isolated, ..intent::intent(routes, own, leases.values(), uptime) }
         });
+        if tracing::enabled!(tracing::Level::DEBUG) && *isolated != intent.isolated {
+            tracing::debug!(
+                subnets = %debug_log::list(intent.isolated.iter().map(|network| network.subnet)),
+                "isolated subnets changed"
+            );
+        }
         isolated.clone_from(&intent.isolated);
         self.dataplane.set_intent(intent);
         self.publish_policy();
@@ -116,6 +122,11 @@ impl IntentPublisher {
         }
         let (generation, changed) = self.ipam.take_changes();
         state.published = Some(generation);
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            for (key, lease) in debug_log::limit("leases", changed.iter()) {
+                log_lease(key, lease.as_ref());
+            }
+        }
         let mut leases = changed.iter().filter_map(|(_, lease)| lease.as_ref());
         let is_of_node = |key: &AttachmentKey| {
             *key == own_key() || key.container_id.starts_with(HOST_LEASE_PREFIX)
@@ -215,4 +226,19 @@ impl IntentPublisher {
         };
         tokio::join!(settling_end, follow_leases, follow_networks);
     }
+}
+
+fn log_lease(key: &AttachmentKey, lease: Option<&LeaseInfo>) {
+    let Some(lease) = lease else {
+        tracing::debug!(attachment = %key, "removing an attachment from the data plane");
+        return;
+    };
+    tracing::debug!(
+        attachment = %key,
+        pod = lease.pod.as_deref(),
+        addresses = %debug_log::list(&lease.addresses),
+        veth = lease.host_ifname,
+        host_ports = lease.port_mappings.len(),
+        "publishing an attachment to the data plane"
+    );
 }

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use weft_host::debug_log;
 use weft_netlink::thread::DEBOUNCE_DELAY;
 
 use super::{Driver, RECONCILE_RETRY_DELAY};
@@ -45,6 +46,12 @@ impl Driver {
             observed.apply(op);
             done.extend(changed.then(|| op.clone()));
         });
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            let notable = done.iter().filter(|op| !op.is_veth_sysctl());
+            for change in debug_log::limit("kernel changes", notable) {
+                tracing::debug!(%change, "applied a kernel change");
+            }
+        }
         if !plan.ops.iter().all(Op::is_veth_sysctl) {
             self.fast_path.invalidate_flows();
         }

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_bpf::layout;
+use weft_host::debug_log;
 use weft_host::linux;
 use weft_host::rate_limit::LogDedup;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
@@ -91,6 +92,8 @@ struct FilterStatus {
     uplink_filtered: bool,
     error: Option<String>,
     log_dedup: LogDedup,
+    /// The devices that were last logged as excluded. Only debug logging fills it.
+    logged_exclusions: SlowPathDevices,
 }
 
 impl FilterStatus {
@@ -211,6 +214,12 @@ impl FastPath {
             if matches!(self.load_state, LoadState::Requested(_)) {
                 self.load_state = LoadState::Off(String::new());
             }
+            tracing::debug!(
+                ipv6 = desired.ipv6,
+                has_uplink = desired.uplink.is_some(),
+                first_packet = desired.first_packet,
+                "fast path: loading the programs for new settings"
+            );
             self.load_state = LoadState::start(desired, self.run_dir.as_deref(), &self.flows);
             self.filters.in_sync = false;
         }
@@ -326,6 +335,19 @@ impl FastPath {
         );
         excluded.retain(|index, _| candidates.contains_key(index));
         let status = &mut self.filters;
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            for (index, reason) in
+                debug_log::changes("devices", &status.logged_exclusions, &excluded)
+            {
+                let Some(reason) = reason else { continue };
+                tracing::debug!(
+                    device = describe_device(observed, *index),
+                    cause = reason.text(),
+                    "fast path: off for a device"
+                );
+            }
+            status.logged_exclusions.clone_from(&excluded);
+        }
         let uplink = self.program_config.and_then(|config| devices.get(&config.uplink?));
         status.uplink_filtered = uplink.is_some_and(TcState::has_foreign_filters);
         status.first_seen.retain(|index, _| candidates.contains_key(index));
@@ -350,6 +372,11 @@ impl FastPath {
                 }
                 added += 1;
             }
+            tracing::debug!(
+                device = describe_device(observed, index),
+                ?change,
+                "fast path: updating tc filters"
+            );
             let _pause = self.flows.prepare_filter_change(change);
             match apply_change(route, programs, observed, index, change) {
                 // Learned flows may still redirect to this device.
@@ -416,4 +443,15 @@ fn apply_change(
         index,
         programs.for_side(side).map(|program| Some(program?.fd.as_raw_fd())),
     )
+}
+
+/// Returns a device's name, followed by its pod's addresses if it is a host-side veth.
+fn describe_device(observed: &Observed, index: u32) -> String {
+    let Some((name, link)) = observed.links.iter().find(|(_, link)| link.index == index) else {
+        return format!("ifindex {index}");
+    };
+    match &link.alias {
+        Some(alias) => format!("{name} {}", debug_log::list(&alias.addresses)),
+        None => name.clone(),
+    }
 }

@@ -1,5 +1,6 @@
 //! Writes rulesets to the kernel in atomic batches, and reads them back.
 
+use weft_host::debug_log;
 use weft_nftables::chain::Fingerprint;
 use weft_nftables::layout::tables::NFT_TABLE;
 use weft_nftables::table::TableId;
@@ -61,6 +62,19 @@ pub(crate) fn replace(
         fib::detect(socket);
     }
     result
+}
+
+/// Logs the differences that make it necessary to replace the table.
+pub(crate) fn log_replacement(old: &Table, new: &Table) {
+    if tracing::enabled!(tracing::Level::DEBUG) {
+        let chains = debug_log::changes("chains", &old.chains, &new.chains);
+        tracing::debug!(
+            changed_chains = %debug_log::list(chains.iter().map(|(name, _)| name)),
+            have_sets_changed = old.sets != new.sets,
+            was_disabled = old.is_disabled,
+            "replacing table weft"
+        );
+    }
 }
 
 /// Adds and deletes the nftables set elements that differ between `from` and `to`.

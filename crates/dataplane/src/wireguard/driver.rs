@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use nix::libc::{EADDRINUSE, EAFNOSUPPORT, ENOENT, EOPNOTSUPP};
 use nix::poll::{PollFd, PollFlags};
 use tokio::sync::watch;
+use weft_host::debug_log;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::WIREGUARD;
@@ -257,6 +258,12 @@ impl Driver {
             self.record_repairs(before, &observed, &ops, now);
         }
         let errors = self.kernel.apply(&ops);
+        // Unlike `Debug`, the `Display` of an operation omits keys.
+        tracing::debug!(
+            changes = %debug_log::list(&ops),
+            rejected = errors.len(),
+            "updated the WireGuard device"
+        );
         self.observed = Some(self.observe(now)?);
         Ok(errors)
     }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
 use std::time::Instant;
 
+use weft_host::debug_log;
 use weft_netlink::codec::{Writer, text};
 use weft_netlink::events::{Events, Source};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
@@ -177,6 +178,12 @@ impl ManagedTable {
     pub fn begin_rebuild(&mut self) -> Result<(), NetlinkError> {
         // This rebuild also repairs the changes whose notifications are still queued.
         self.detect_damage();
+        tracing::debug!(
+            table = %self.table.id,
+            is_repair = self.repair_at.is_some(),
+            is_first_write = matches!(self.state, State::Adopted(_)),
+            "rebuilding an nftables table"
+        );
         self.repair_at = None;
         self.state = State::Unknown;
         self.synced_elements.clear();
@@ -218,6 +225,15 @@ impl ManagedTable {
         if old == new {
             return Ok(());
         }
+        tracing::debug!(
+            table = %self.table.id,
+            sets = %debug_log::list(
+                BTreeSet::from_iter(old.symmetric_difference(new).map(|element| element.set))
+            ),
+            added = new.difference(old).count(),
+            removed = old.difference(new).count(),
+            "updating nftables sets"
+        );
         self.write_elements(old.difference(new), new.difference(old))
     }
 
@@ -303,6 +319,9 @@ impl ManagedTable {
         self.state = State::Unknown;
         self.repair_at = None;
         let existed = self.table.remove()?;
+        if existed {
+            tracing::debug!(table = %self.table.id, "removed an nftables table");
+        }
         self.state = State::Adopted(Structure::default());
         self.is_generation_unused = false;
         Ok(existed)
@@ -333,6 +352,12 @@ fn write_changed_chains(
     if changed.is_empty() && unused.is_empty() {
         return Ok(());
     }
+    tracing::debug!(
+        table = %table.id,
+        changed = %debug_log::list(changed.iter().copied().map(ChainSpec::name)),
+        removed = %debug_log::list(unused),
+        "rewriting nftables chains"
+    );
     let mut batch = table.batch();
     for chain in &changed {
         if written.contains_key(chain.name()) {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_host::machine::spawn_in;
-use weft_host::{aligned_timer, lock};
+use weft_host::{aligned_timer, debug_log, lock};
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_proto::id::NodeId;
@@ -154,6 +154,16 @@ impl KernelProber {
         let previous = self.liveness.0.states.borrow().clone();
         if states == previous {
             return;
+        }
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            for (node, state) in debug_log::changes("nodes", &previous, &states) {
+                tracing::debug!(
+                    peer = %self.mesh.view().name_of(*node),
+                    from = ?previous.get(node).copied().unwrap_or_default(),
+                    to = ?state.copied().unwrap_or_default(),
+                    "node liveness changed"
+                );
+            }
         }
         let has_stopped =
             |state: Option<&NodeState>| state.is_some_and(|state| state.has_kernel_stopped());

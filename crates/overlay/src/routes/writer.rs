@@ -1,5 +1,6 @@
 //! The task that writes the route table. It follows the ledger, the mesh and the detours.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,10 +12,11 @@ use tokio::time::MissedTickBehavior;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
-use weft_dataplane::intent::Routes;
+use weft_dataplane::intent::{PeerIntent, Routes};
 use weft_dataplane::wireguard::WireGuardHandle;
 use weft_health::Conditions;
 use weft_health::disk_space::state_dir_unwritable;
+use weft_host::debug_log;
 use weft_host::paced_file::PacedFile;
 use weft_ipam::ledger::Ledger;
 use weft_mesh::MeshHandle;
@@ -93,15 +95,19 @@ async fn follow(
             }
         }
         tokio::select! {
-            changed = ledgers.changed() => if changed.is_err() { return },
-            changed = next_view(&mut views, read_view_at) => if !changed { return },
-            Ok(()) = detours.changed() => follower.update_detours(detours.borrow().clone()),
-            _ = tunnel_poll.tick(), if follower.tunnel_wait.is_waiting() => {
-                if follower.poll_tunnels() {
-                    follower.publish();
+                    changed = ledgers.changed() => if changed.is_err() { return },
+                    changed = next_view(&mut views, read_view_at) => if !changed { return },
+                    Ok(()) = detours.changed() => follower.update_detours(detours.borrow().clone()),
+                    _ = tunnel_poll.tick(), if follower.tunnel_wait.is_waiting() => {
+                        if follower.poll_tunnels() {
+        tracing::debug!(
+            is_waiting = follower.tunnel_wait.is_waiting(),
+            "updating the routes that wait for WireGuard handshakes"
+        );
+                            follower.publish();
+                        }
+                    }
                 }
-            }
-        }
     }
 }
 
@@ -185,6 +191,9 @@ impl<'a> Follower<'a> {
         self.writer.table.send_modify(|table| {
             table.is_initialized = true;
             table.detours.apply(&mut peers);
+            if tracing::enabled!(tracing::Level::DEBUG) {
+                log_peer_changes(ledger, &table.peers, &peers);
+            }
             table.peers = Arc::new(peers);
             table.unknown.update(unknown, Instant::now());
         });
@@ -292,4 +301,25 @@ fn range_ignored_condition(configured: &[IpNet], ledger: &Ledger) -> Option<Cond
             format_ranges(initial)
         ),
     ))
+}
+
+fn log_peer_changes(
+    ledger: &Ledger,
+    old: &BTreeMap<NodeId, PeerIntent>,
+    new: &BTreeMap<NodeId, PeerIntent>,
+) {
+    for (node, intent) in debug_log::changes("peers", old, new) {
+        let peer = ledger.name_of(*node);
+        let Some(intent) = intent else {
+            tracing::debug!(%peer, "a peer no longer has routes");
+            continue;
+        };
+        tracing::debug!(
+            %peer,
+            underlay = %intent.underlay,
+            blocks = %debug_log::list(&intent.blocks),
+            via = intent.relay.map(|relay| ledger.name_of(relay.node)),
+            "the routes to a peer changed"
+        );
+    }
 }
