@@ -1,9 +1,10 @@
 //! The Adj-RIB-Out: tracks the routes that a router has, and encodes the differences.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use weft_host::debug_log;
 
 use crate::config::PeerConfig;
 use crate::routes::{Attributes, Routes};
@@ -14,6 +15,8 @@ use crate::wire::update::{UpdateEncoder, check_route};
 /// The routes announced in one session.
 #[derive(Default)]
 pub(crate) struct RibOut {
+    /// The router's address, for the log. `None` until its OPEN arrives.
+    peer: Option<SocketAddr>,
     next_hops: Vec<IpAddr>,
     /// One encoder for each negotiated address family.
     encoders: Vec<UpdateEncoder>,
@@ -31,7 +34,12 @@ impl RibOut {
             is_ibgp: config.is_ibgp(),
             has_four_byte_asn: open.has_four_byte_asn,
         });
-        Self { next_hops: next_hops.to_vec(), encoders: encoders.collect(), ..Self::default() }
+        Self {
+            peer: Some(config.address),
+            next_hops: next_hops.to_vec(),
+            encoders: encoders.collect(),
+            ..Self::default()
+        }
     }
 
     /// Writes the UPDATEs that leave the router with `desired`. A refresh repeats unchanged routes.
@@ -45,6 +53,16 @@ impl RibOut {
         }
         let withdrawn: Vec<_> =
             self.announced.keys().copied().filter(|prefix| !routes.contains_key(prefix)).collect();
+        if !groups.is_empty() || !withdrawn.is_empty() || problem != self.problem {
+            tracing::debug!(
+                peer = self.peer.map(tracing::field::display),
+                announced = %debug_log::list(groups.values().flatten()),
+                withdrawn = %debug_log::list(&withdrawn),
+                is_refresh,
+                problem = problem.as_deref(),
+                "updating BGP routes"
+            );
+        }
         for encoder in &self.encoders {
             // Announce first, so that there is no gap when an aggregate replaces host routes.
             for (attributes, prefixes) in &groups {

@@ -190,6 +190,13 @@ impl<'a> Session<'a> {
             return Err(self.fail(&Notification::UNACCEPTABLE_HOLD_TIME));
         }
         self.hold_time = Some(open.hold_time.min(config.hold_time)).filter(|time| !time.is_zero());
+        tracing::debug!(
+            peer = %config.address,
+            asn = open.asn,
+            router_id = %open.router_id,
+            hold_time_s = self.hold_time.map(|time| time.as_secs()),
+            "accepted the router's BGP OPEN"
+        );
         self.rib = RibOut::new(config, &self.next_hops, &open);
         self.state = State::OpenConfirm;
         self.queue_keepalive(now);

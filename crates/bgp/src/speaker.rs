@@ -70,6 +70,7 @@ impl Speaker {
                 Some(_) => Notification::CONFIGURATION_CHANGE,
                 None => Notification::PEER_DECONFIGURED,
             };
+            tracing::debug!(peer = %old.address, cause = %cease, "stopping a BGP session");
             let _ = task.stop.send(cease);
             stopping.push((old.address, task.handle));
         }
@@ -112,6 +113,14 @@ impl Speaker {
         routes: Routes,
         previous: Vec<JoinHandle<()>>,
     ) -> PeerTask {
+        tracing::debug!(
+            router = config.name,
+            peer = %config.address,
+            local_asn = config.local_asn,
+            peer_asn = config.peer_asn,
+            has_bfd = config.bfd.is_some(),
+            "starting a BGP session"
+        );
         let state = Arc::default();
         let task_state = Arc::clone(&state);
         let (routes, routes_receiver) = watch::channel(Arc::new(routes));

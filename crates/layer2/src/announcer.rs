@@ -6,10 +6,12 @@ use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
+use weft_host::debug_log;
 use weft_netlink::events::Events;
 use weft_netlink::route::Mac;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_LINK};
+use weft_proto::names::format_mac;
 
 use crate::election::{Election, Holder};
 use crate::frames::{Codec, cluster_tag};
@@ -83,7 +85,7 @@ impl Report {
         Some(format!(
             "ARP or NDP from the node with the MAC {} arrives on {interface}, but its heartbeats \
              (EtherType 0x88b5) do not, so an address can get two owners",
-            weft_proto::names::format_mac(*mac)
+            format_mac(*mac)
         ))
     }
 }
@@ -153,6 +155,9 @@ impl Announcer {
             must_reconcile |= segment.receive();
         }
         if must_reconcile || self.requests != *requests {
+            if tracing::enabled!(tracing::Level::DEBUG) {
+                log_requests(&self.requests, requests);
+            }
             self.requests.clone_from(requests);
             self.configure_segments();
         }
@@ -245,6 +250,26 @@ impl Announcer {
     fn reconcile_responder(&mut self, owned: Owned) {
         let acquired: Vec<_> = owned.difference(&self.owned).map(|(_, it)| it).collect();
         let released: Vec<_> = self.owned.difference(&owned).map(|(_, it)| it).collect();
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            for (link, address) in
+                debug_log::limit("virtual IPs", owned.symmetric_difference(&self.owned))
+            {
+                let segment = self.segments.get(link);
+                let holders = segment.map(|segment| segment.election.holders(*address));
+                let holders = holders
+                    .into_iter()
+                    .flatten()
+                    .map(|holder| describe_holder(holder, self.config.node));
+                tracing::debug!(
+                    %address,
+                    is_owner = owned.contains(&(*link, *address)),
+                    is_link_active = segment.is_some(),
+                    priority = self.requests.get(address).map(|request| request.priority.0),
+                    holders = %debug_log::list(holders),
+                    "layer 2 election result changed"
+                );
+            }
+        }
         self.acquisitions += acquired.len() as u64;
         for (verb, addresses) in [("now", acquired), ("no longer", released)] {
             if !addresses.is_empty() {
@@ -305,5 +330,32 @@ impl Announcer {
             }
         }
         report
+    }
+}
+
+fn log_requests(old: &BTreeMap<IpAddr, Request>, new: &BTreeMap<IpAddr, Request>) {
+    for (address, request) in debug_log::changes("virtual IPs", old, new) {
+        let Some(request) = request else {
+            tracing::debug!(%address, "leaving the layer 2 election");
+            continue;
+        };
+        tracing::debug!(
+            %address,
+            is_eligible = request.priority != Priority::INELIGIBLE,
+            priority = request.priority.0,
+            rebalances = request.rebalances,
+            interfaces = %debug_log::list(&request.interfaces),
+            "layer 2 candidacy changed"
+        );
+    }
+}
+
+fn describe_holder(holder: Holder, me: NodeKey) -> String {
+    match holder {
+        Holder::Node(node) if node == me => "this node".to_owned(),
+        Holder::Node(_) => "another node".to_owned(),
+        Holder::SilentNode(mac) => format!("node {} without heartbeats", format_mac(mac)),
+        Holder::OtherSoftware(_) => "other software on a node".to_owned(),
+        Holder::OtherHost(mac) => format!("host {}", format_mac(mac)),
     }
 }

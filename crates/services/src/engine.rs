@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, mpsc, watch};
 use weft_config::Config;
-use weft_host::lock;
 use weft_host::machine::now_ms;
 use weft_host::readable::ReadableSocket;
+use weft_host::{debug_log, lock};
 use weft_kube::protected::Protected;
 use weft_kube::proxy::NodePortSettings;
 use weft_kube::services::ServiceChanges;
@@ -23,7 +23,7 @@ use crate::cache::CacheWriter;
 use crate::compile::LocalNode;
 use crate::connections::Connections;
 use crate::failover::{Unreachable, skip_unreachable};
-use crate::model::{CompiledService, Frontend};
+use crate::model::{CompiledService, Frontend, ServicePort};
 use crate::nft::sets::Delta;
 use crate::nft::writer::{TableWriter, has_rules};
 use crate::objects::{Node, ServiceCidr};
@@ -94,6 +94,8 @@ pub(crate) struct Engine {
     kernel: KernelState,
     /// Whether the table has been filled, from the cache file or from the API server.
     has_desired_state: bool,
+    /// The updated Services that are not logged yet. Empty unless debug logging is on.
+    unlogged: Vec<String>,
 }
 
 impl Engine {
@@ -129,6 +131,7 @@ impl Engine {
             },
             cleanup: CleanupRequest::default(),
             has_desired_state: false,
+            unlogged: Vec::new(),
         })
     }
 
@@ -181,6 +184,7 @@ impl Engine {
         };
         self.kube_proxy_node_ports.clone_from(&table.settings.kube_proxy_node_ports);
         *lock(&self.published.table) = table;
+        tracing::debug!("loaded Services from the cache file");
         self.previously_refused = refused;
         self.has_desired_state = true;
         self.replace_harmful_rules();
@@ -200,6 +204,7 @@ impl Engine {
         for service in outdated {
             self.update_service(&service.name.clone(), Some(service), &mut delta);
         }
+        self.log_updates("protected addresses");
         self.flush(&mut delta);
         self.replace_harmful_rules();
         if *self.published.revision.borrow() > 0 {
@@ -231,6 +236,7 @@ impl Engine {
                 has_changed = true;
             }
         }
+        self.log_updates("node reachability");
         self.flush(&mut delta);
         has_changed
     }
@@ -287,6 +293,14 @@ impl Engine {
             self.cleanup.add_frontends(std::mem::take(&mut self.adopted_frontends).into_iter());
         }
         let needs_rebuild = is_first || table.settings != settings;
+        if needs_rebuild {
+            tracing::debug!(
+                is_first,
+                node_port_cidrs = %debug_log::list(&settings.node_port_cidrs),
+                service_cidrs = %debug_log::list(&settings.service_cidrs),
+                "service proxy settings changed"
+            );
+        }
         table.settings = settings;
         drop(table);
         if needs_rebuild {
@@ -328,6 +342,7 @@ impl Engine {
             self.update_service(&service.name.clone(), Some(service), &mut delta);
             has_changed = true;
         }
+        self.log_updates("API update");
         self.flush(&mut delta);
         has_changed
     }
@@ -340,8 +355,33 @@ impl Engine {
         }
         table.update(name, new, delta);
         drop(table);
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            self.unlogged.push(name.to_owned());
+        }
         if delta.len() >= TRANSACTION_ELEMENTS {
             self.flush(delta);
+        }
+    }
+
+    fn log_updates(&mut self, trigger: &str) {
+        for name in debug_log::limit("Services", std::mem::take(&mut self.unlogged)) {
+            let Some(service) = lock(&self.published.table).get(&name).cloned() else {
+                tracing::debug!(service = %name, trigger, "Service removed");
+                continue;
+            };
+            let (endpoints, ready) = self.store.count_endpoints(&name);
+            tracing::debug!(
+                service = %name,
+                trigger,
+                endpoints,
+                ready,
+                local_ready = service.local_ready,
+                internal_policy = ?service.internal_policy,
+                external_policy = ?service.external_policy,
+                ports = %debug_log::list(service.ports.iter().map(ServicePort::describe)),
+                problems = %debug_log::list(&service.problems),
+                "Service updated"
+            );
         }
     }
 

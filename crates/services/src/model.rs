@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weft_host::debug_log;
 use weft_kube::proxy::NodePortSettings;
 use weft_netlink::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
 use weft_proto::api::services::FrontendKind;
@@ -102,6 +103,18 @@ impl ServicePort {
         [(FrontendKind::ClusterIp, self.cluster_ip)]
             .into_iter()
             .chain(self.external.iter().copied())
+    }
+
+    /// Formats the ClusterIP and the selected endpoints for the log.
+    pub(crate) fn describe(&self) -> String {
+        format!(
+            "{}/{} -> cluster {} local {} unreachable {}",
+            self.cluster_ip.address(),
+            self.cluster_ip.protocol_name(),
+            debug_log::list(&self.cluster),
+            debug_log::list(&self.local),
+            debug_log::list(&self.skipped)
+        )
     }
 
     /// Returns the number of frontends, endpoints and source ranges.

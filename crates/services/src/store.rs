@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_host::debug_log;
 use weft_kube::objects::ZONE_LABEL;
 use weft_kube::services::{ServiceChanges, ServiceView};
 use weft_kube::watch::{ListProgress, Update};
@@ -85,10 +86,22 @@ impl Store {
                 addresses: if reported.is_empty() { self.node.addresses.clone() } else { reported },
             };
             if node != self.node {
+                tracing::debug!(
+                    zone = node.zone,
+                    addresses = %debug_log::list(&node.addresses),
+                    "this Node changed; recompiling all Services"
+                );
                 self.node = node;
                 self.changed.extend(self.services.keys().cloned());
             }
         }
+    }
+
+    /// Counts the endpoints in a Service's EndpointSlices. Returns the total, and the ready ones.
+    pub(crate) fn count_endpoints(&self, name: &str) -> (usize, usize) {
+        let Some(view) = self.services.get(name) else { return (0, 0) };
+        let all = view.slices.values().flat_map(|slice| slice.endpoints.iter());
+        (all.clone().count(), all.filter(|endpoint| endpoint.is_ready).count())
     }
 
     pub(crate) fn service_cidrs(&self) -> impl Iterator<Item = IpNet> + '_ {

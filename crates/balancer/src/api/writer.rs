@@ -118,6 +118,19 @@ pub(crate) async fn run(
                     );
                 }
             }
+            (Ok(()), NewStatus::Assigned(assignment)) => {
+                tracing::debug!(
+                    service = %subject.key,
+                    cause = assignment.error.as_deref(),
+                    "LoadBalancer IP allocation failed"
+                );
+            }
+            (Ok(()), NewStatus::Released) => {
+                tracing::debug!(
+                    service = %subject.key,
+                    "LoadBalancer IP released because the Service's type changed"
+                );
+            }
             (Err(error @ KubeError::Other(..)), _) => {
                 tracing::warn!("cannot update {subject}: {error}");
             }

@@ -88,6 +88,12 @@ impl Inputs {
         match input {
             Input::Api(update) => self.store.apply(*update),
             Input::Cluster(cluster) if cluster != self.cluster => {
+                if cluster.is_leader != self.cluster.is_leader {
+                    tracing::debug!(
+                        is_leader = cluster.is_leader,
+                        "leadership for LoadBalancer IP allocation changed"
+                    );
+                }
                 self.lan.update(self.lan.report.clone(), &cluster);
                 self.history.record_cluster(&cluster);
                 self.history.record_owners(&self.lan.report, &cluster);
@@ -112,6 +118,12 @@ impl Inputs {
                 self.password_error = Some(why);
             }
             Input::Elections(report) => {
+                if report.failed != self.lan.report.failed {
+                    tracing::debug!(
+                        failed_nodes = report.failed.len(),
+                        "the set of nodes without layer 2 heartbeats changed"
+                    );
+                }
                 self.history.record_owners(&report, &self.cluster);
                 let affects_forwarding = self.lan.update(report, &self.cluster);
                 changes.settings |= affects_forwarding;

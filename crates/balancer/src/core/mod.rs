@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use weft_config::Config;
 use weft_dataplane::EgressGuard;
+use weft_host::debug_log;
 use weft_layer2::Report;
 use weft_netlink::socket::NetlinkError;
 use weft_proto::Family;
@@ -180,6 +181,14 @@ impl Core {
         }
         self.is_cache_outdated = true;
         let mut changes = std::mem::take(&mut self.inputs.store.changes);
+        if changes.settings || changes.allocation || !changes.services.is_empty() {
+            tracing::debug!(
+                services = %debug_log::list(&changes.services),
+                settings = changes.settings,
+                allocation = changes.allocation,
+                "load balancer inputs changed"
+            );
+        }
         if changes.settings {
             self.inputs.settings = self.inputs.validate_settings();
             changes.services.extend(self.inputs.store.objects.services.keys().cloned());
@@ -421,6 +430,9 @@ impl Core {
         self.inputs.store.changes.other |= self.readiness.update(&evidence, now);
 
         let previous_starts = std::mem::take(&mut self.problem_starts);
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            log_new_problems(&problems, &previous_starts);
+        }
         let mut lasting = Vec::new();
         for problem in problems {
             let key = (problem.subject.clone(), problem.condition.reason.clone());
@@ -467,5 +479,19 @@ impl Core {
             }
         }
         all
+    }
+}
+
+/// Logs problems when they start, including those that end too soon to become conditions.
+fn log_new_problems(problems: &[Problem], known: &BTreeMap<(Option<Subject>, Reason), Instant>) {
+    let new = problems.iter().filter(|problem| {
+        !known.contains_key(&(problem.subject.clone(), problem.condition.reason.clone()))
+    });
+    for Problem { condition, .. } in debug_log::limit("load balancer problems", new) {
+        tracing::debug!(
+            reason = ?condition.reason,
+            cause = condition.message,
+            "load balancer problem detected"
+        );
     }
 }

@@ -63,6 +63,16 @@ impl BfdDriver {
             while let Some(packet) = machine.poll(Instant::now(), &mut rng()) {
                 socket.send(&packet);
             }
+            if tracing::enabled!(tracing::Level::DEBUG)
+                && lock(state).is_bfd_up != machine.problem().is_none()
+            {
+                tracing::debug!(
+                    peer = %config.address,
+                    is_up = machine.problem().is_none(),
+                    problem = machine.problem(),
+                    "BFD state changed"
+                );
+            }
             report(state, machine.problem());
             if machine.take_failure() {
                 failure.notify_waiters();

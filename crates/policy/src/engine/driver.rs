@@ -117,6 +117,8 @@ pub(super) struct Diagnostics {
     pub(crate) error_log: LogDedup,
     pub(crate) repair_log: LogSampler,
     pub(crate) consecutive_repairs: u32,
+    /// The last logged state of each local pod, by its addresses. Only debug logging fills it.
+    pub(crate) logged_pods: BTreeMap<Vec<IpAddr>, PolicyPod>,
 }
 
 /// Timers of the policy thread.
@@ -272,6 +274,7 @@ impl Driver {
             self.dns.repair_table();
         }
         if events && self.read_notifications() {
+            tracing::debug!("an nftables notification triggers a check of the policy table");
             self.schedule.reconcile_at = self
                 .schedule
                 .reconcile_at

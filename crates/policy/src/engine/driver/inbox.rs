@@ -16,9 +16,9 @@ use crate::nft::model::Observed;
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::objects::{LocalPod, PodRef, Text};
-use crate::state::{Delta, SetId};
+use crate::state::{Delta, Element, SetId};
 use crate::world::Change;
-use weft_host::lock;
+use weft_host::{debug_log, lock};
 use weft_netlink::thread;
 use weft_proto::settings::UnknownPods;
 
@@ -158,6 +158,11 @@ impl Driver {
         } else {
             self.inputs.world.apply_all(changes)
         };
+        if tracing::enabled!(tracing::Level::DEBUG)
+            && (self.inputs.synced || self.inputs.from_cache)
+        {
+            self.log_changes(&delta);
+        }
         let mut request = ScanRequest { gone, ..ScanRequest::default() };
         let first_sync = self.inputs.synced && matches!(self.rules.stage, Stage::Retaining(_));
         // The previous run's DNS rules may be newer than the cache, but they lack new pods.
@@ -201,6 +206,40 @@ impl Driver {
             let _ = scanner.send(request);
         }
         result
+    }
+
+    /// Logs how the rules have changed, and the local pods whose policies have changed.
+    fn log_changes(&mut self, delta: &Delta) {
+        if !delta.is_empty() {
+            tracing::debug!(
+                pods = %debug_log::list(delta.subjects.keys()),
+                new_chains = %debug_log::list(delta.new_chains.keys().map(|chain| &chain.0)),
+                added_peers = %debug_log::list(
+                    delta.add.values().flatten().filter_map(Element::address)
+                ),
+                removed_peers = %debug_log::list(
+                    delta.remove.values().flatten().filter_map(Element::address)
+                ),
+                "policy rules changed"
+            );
+        }
+        let statuses = self.inputs.world.local_pod_statuses();
+        let pods =
+            BTreeMap::from_iter(statuses.into_iter().map(|pod| (pod.addresses.clone(), pod)));
+        for (addresses, pod) in debug_log::changes("pods", &self.diagnostics.logged_pods, &pods) {
+            let Some(pod) = pod else { continue };
+            tracing::debug!(
+                pod = %format_args!("{}/{}", pod.namespace, pod.name),
+                addresses = %debug_log::list(addresses),
+                ingress_isolated = pod.ingress.isolated,
+                ingress_policies = %debug_log::list(&pod.ingress.policies),
+                egress_isolated = pod.egress.isolated,
+                egress_policies = %debug_log::list(&pod.egress.policies),
+                missing = pod.missing.as_deref(),
+                "pod policies changed"
+            );
+        }
+        self.diagnostics.logged_pods = pods;
     }
 
     /// Replaces the list of this node's pod interfaces. Returns the addresses that pods have
@@ -253,6 +292,7 @@ impl Driver {
                 if self.inputs.from_cache {
                     retained.mark_reassigned(*ip);
                 } else if deny_unknown && pod.pod.is_some() && !retained.contains(*ip) {
+                    tracing::debug!(address = %ip, "isolating a new pod until policies are loaded");
                     retained.isolate(*ip);
                 }
             }
