@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use ipnet::IpNet;
 use weft_cni_shim::write_release_marker;
-use weft_host::lock;
+use weft_host::{debug_log, lock};
 use weft_proto::Family;
 use weft_proto::api::dns::NameView;
 use weft_proto::api::{Attachment, NetworkRequest};
@@ -202,6 +202,13 @@ impl Driver {
             let state = self.state();
             let Some(endpoint) = state.endpoint(id) else { return Ok(()) };
             let Some(network) = state.network(&endpoint.network_id) else { return Ok(()) };
+            tracing::debug!(
+                attachment = %endpoint.key(),
+                network = network.name,
+                addresses = %debug_log::list(&endpoint.addresses),
+                names = %debug_log::list(&endpoint.names),
+                "updating the lease of an endpoint"
+            );
             (endpoint.key(), lease_request(endpoint, network))
         };
         let updated = self.agent.attach(key.clone(), lease, LOCAL_TIMEOUT).await;
@@ -224,6 +231,7 @@ impl Driver {
     /// Deletes a veth pair, and then frees its lease. If the agent is down, leaves a marker so that
     /// it frees the lease when it starts.
     pub(crate) async fn release_lease(&self, key: &AttachmentKey) {
+        tracing::debug!(attachment = %key, "deleting the veth and the lease of an endpoint");
         let deleted = self.veths().delete(key);
         if let Err(error) = deleted {
             tracing::warn!(attachment = %key, "{error}");

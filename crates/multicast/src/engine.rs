@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use weft_host::{files, lock};
+use weft_host::{debug_log, files, lock};
 use weft_mesh::net::PeerNet;
 use weft_netlink::thread;
 use weft_proto::Family;
@@ -20,7 +20,7 @@ use weft_proto::wire::multicast::MulticastUpdate;
 use crate::core::Core;
 use crate::domain;
 use crate::kernel::Tables;
-use crate::plan::{LocalPod, Memberships, Peer, Planner};
+use crate::plan::{LocalPod, Memberships, Peer, Plan, Planner};
 use crate::shared::Shared;
 use crate::snooper::Snooper;
 use crate::traffic::TrafficMeter;
@@ -147,11 +147,41 @@ impl<'a> Engine<'a> {
         if outputs.error.is_some() {
             return self.core.record_failed_update(Instant::now());
         }
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            self.log_plan(outputs.plan.as_ref().unwrap_or(&Plan::default()), &plan);
+        }
         outputs.plan = Some(plan);
         if shared.announcement.borrow().as_ref() != Some(&announcement) {
             shared.announcement.send_replace(Some(announcement));
         }
         self.core.record_update(thread::cpu_time().saturating_sub(cpu_time), Instant::now());
+    }
+
+    fn log_plan(&self, old: &Plan, new: &Plan) {
+        let ledger = self.shared.consensus.ledger();
+        for (key, hops) in debug_log::changes("multicast groups", &old.forwarding, &new.forwarding)
+        {
+            let (group, domain) = *key;
+            let Some(hops) = hops else {
+                tracing::debug!(%group, domain, "no longer forwarding a multicast group");
+                continue;
+            };
+            let nodes = new.member_nodes.get(key).into_iter().flatten();
+            tracing::debug!(
+                %group,
+                domain,
+                local_members = %debug_log::list(&hops.always),
+                member_nodes = %debug_log::list(nodes.map(|(node, _)| ledger.name_of(*node))),
+                next_hops = %debug_log::list(&hops.if_local_sender),
+                "multicast forwarding changed"
+            );
+        }
+        if old.relayed != new.relayed {
+            tracing::debug!(
+                sources = %debug_log::list(new.relayed.iter().flat_map(|(blocks, _)| blocks)),
+                "multicast relaying for detours changed"
+            );
+        }
     }
 
     fn check_tables_and_limits(&mut self) {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use weft_host::debug_log;
 use weft_ipam::ledger::{Ledger, Network};
 use weft_proto::api::dns::{NameChanges, NameCursor, NameRecord};
 use weft_proto::api::named_networks::{Isolation, MAX_NAMES_PER_ATTACHMENT, check_dns_name};
@@ -111,6 +112,12 @@ impl Directory {
     /// Takes the current ledger, and the nodes whose containers no longer count as running.
     pub(crate) fn set_cluster(&mut self, ledger: Arc<Ledger>, gone: BTreeSet<NodeId>) {
         if !Arc::ptr_eq(&self.ledger, &ledger) || self.gone != gone {
+            if tracing::enabled!(tracing::Level::DEBUG) && self.gone != gone {
+                tracing::debug!(
+                    nodes = %debug_log::list(gone.iter().map(|node| ledger.name_of(*node))),
+                    "the set of failed nodes, whose names do not resolve, changed"
+                );
+            }
             (self.ledger, self.gone) = (ledger, gone);
             self.merge_all();
         }
@@ -142,6 +149,11 @@ impl Directory {
         for address in BTreeSet::from_iter(current.chain(accepted.keys().copied())) {
             let names = accepted.remove(&address);
             if self.own.get(address) != names.as_ref() {
+                tracing::debug!(
+                    %address,
+                    names = %debug_log::list(names.as_deref().unwrap_or_default()),
+                    "the names of a local container changed"
+                );
                 self.own.set(address, names);
                 self.merge(address);
             }
@@ -196,6 +208,12 @@ impl Directory {
         }
         let mut changes = parse_records(records)?;
         let name_count = self.check_limits(from, &changes, is_snapshot)?;
+        tracing::debug!(
+            peer = %self.ledger.name_of(from),
+            is_snapshot,
+            addresses = %debug_log::list(changes.keys()),
+            "received container names"
+        );
         let peer = self.peers.entry(from).or_default();
         if is_snapshot {
             for address in peer.records.keys() {

@@ -8,6 +8,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
 use rand::Rng;
 use rand::seq::SliceRandom;
+use weft_host::debug_log;
 use weft_proto::api::dns::SEARCH_DOMAIN;
 
 use crate::zone::{Networks, Zone, strip_domain};
@@ -60,8 +61,24 @@ pub(crate) fn answer(
     let (code, data) = match found {
         Some(data) => (ResponseCode::NoError, data),
         None if short_name.is_some() => (ResponseCode::NXDomain, Vec::new()),
-        None => return None,
+        None => {
+            tracing::trace!(
+                query = name,
+                kind = %question.query_type,
+                networks = %debug_log::list(networks.keys()),
+                "no container matches a DNS query; forwarding it"
+            );
+            return None;
+        }
     };
+    tracing::trace!(
+        query = name,
+        kind = %question.query_type,
+        networks = %debug_log::list(networks.keys()),
+        ?code,
+        answers = %debug_log::list(&data),
+        "answering a DNS query"
+    );
     if request.version() != 0 {
         return encode(&start_response(&request, ResponseCode::BADVERS), u16::MAX);
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use weft_host::debug_log;
 use weft_http::Request;
 use weft_proto::api::dns::{FOLLOW_TIMEOUT, FollowNames, NameChanges};
 
@@ -59,6 +60,9 @@ async fn follow(
                     tracing::info!("the names of containers are current again");
                 }
                 after = Some(changes.cursor);
+                if tracing::enabled!(tracing::Level::DEBUG) {
+                    log_changes(&changes);
+                }
                 zone.send_modify(|zone| zone.get_or_insert_default().apply(changes));
                 sleep(COOLDOWN).await;
             }
@@ -83,4 +87,22 @@ async fn fetch(run_dir: &Path, request: &FollowNames) -> Result<NameChanges> {
         .await?;
     ensure!(response.is_success(), "status {}: {}", response.code, response.text().trim());
     response.json()
+}
+
+fn log_changes(changes: &NameChanges) {
+    if changes.is_snapshot {
+        tracing::debug!(records = changes.records.len(), "replacing all container names");
+    }
+    if !changes.removed.is_empty() {
+        tracing::debug!(addresses = %debug_log::list(&changes.removed), "container names removed");
+    }
+    for record in debug_log::limit("container names", &changes.records) {
+        tracing::debug!(
+            address = %record.address,
+            names = %debug_log::list(&record.names),
+            network = record.network,
+            node = record.node,
+            "container names updated"
+        );
+    }
 }

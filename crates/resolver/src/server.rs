@@ -101,6 +101,9 @@ impl Client {
     /// Returns the server's response, or nothing if the server is silent.
     async fn forward_udp(&self, query: &[u8], server: SocketAddr) -> Option<Vec<u8>> {
         let result = timeout(FORWARD_TIMEOUT, self.exchange_udp(query, server)).await.ok()?;
+        if let Err(error) = &result {
+            tracing::trace!(%server, %error, "cannot forward a DNS query");
+        }
         result.ok().or_else(|| server_failure(query))
     }
 

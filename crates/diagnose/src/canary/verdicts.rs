@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use weft_host::debug_log;
 use weft_proto::api::canary::{CanaryCheck, CanaryResult, CheckState, PodPath};
 
 use super::explain::{Evidence, Finding};
@@ -134,7 +135,17 @@ impl Verdicts {
         for sample in samples {
             let history = previous.remove(&sample.check).filter(|it| it.session == sample.session);
             let mut history = history.unwrap_or_else(|| History::new(&sample));
+            let previous_outcome = history.outcome;
             history.record(sample.outcome, now);
+            if history.outcome != previous_outcome {
+                tracing::debug!(
+                    check = %sample.check,
+                    peer = sample.check.peer,
+                    from = ?previous_outcome,
+                    to = ?history.outcome,
+                    "the outcome of a canary check changed"
+                );
+            }
             self.checks.insert(sample.check, history);
         }
         previous.values_mut().for_each(|history| history.record(Outcome::Inconclusive, now));
@@ -193,6 +204,11 @@ impl Verdicts {
 
     /// Records what the trace of the first of these checks has found.
     pub(super) fn record_trace(&mut self, checks: &[CanaryCheck], finding: Finding, at: Instant) {
+        tracing::debug!(
+            checks = %debug_log::list(checks),
+            location = finding.location.message,
+            "the canary traced a loss"
+        );
         let trace = checks.first().cloned().map(|traced_check| Trace { traced_check, finding, at });
         for (_, history) in self.checks.iter_mut().filter(|(check, _)| checks.contains(check)) {
             history.trace.clone_from(&trace);

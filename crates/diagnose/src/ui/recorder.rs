@@ -92,6 +92,7 @@ async fn update(
             .map_err(|it| it.to_string())?
             .map_err(|it| format!("cannot record flows in nftables: {it}"))?;
     if let Some(why) = loss {
+        tracing::debug!(cause = why, "the flow history has missed connections");
         lock(&local.recorded).history.report_loss(why, machine::now_ms());
     }
     if let Err(why) = local.require_synced() {
@@ -121,6 +122,13 @@ async fn update(
     let members = multicast.map(Multicast::local_members);
     let history = &mut lock(&local.recorded).history;
     history.update(&observations, &resolver, machine::now_ms());
+    if history.has_new_flows {
+        tracing::debug!(
+            observations = observations.len(),
+            denials = denials.len(),
+            "the flow history has new flows"
+        );
+    }
     history.set_group_members(members.as_deref(), &resolver.local);
     Ok(())
 }
