@@ -79,7 +79,7 @@ fn bench_spread_policies(pods: &[Pod], policies: usize) -> Result<()> {
     for n in 0..100 {
         let changed: NetworkPolicy = serde_json::from_value(policy(n + 7, n % NAMESPACES))?;
         let start = Instant::now();
-        world.apply(Change::Policy(changed));
+        world.apply(Change::Policy(Box::new(changed)));
         times.push(start.elapsed());
     }
     print_latency("a policy", &mut times);
@@ -104,7 +104,7 @@ fn bench_single_namespace(pods: &[Pod], policies: usize) -> Result<()> {
         let mut changed: NetworkPolicy = serde_json::from_value(policy(n * 13, 0))?;
         changed.ingress = None;
         let start = Instant::now();
-        world.apply(Change::Policy(changed));
+        world.apply(Change::Policy(Box::new(changed)));
         times.push(start.elapsed());
     }
     print_latency("a policy", &mut times);
@@ -125,7 +125,7 @@ fn build(pods: &[Pod], policies: Vec<NetworkPolicy>) -> Result<World> {
         }));
     }
     changes.extend(pods.iter().cloned().map(|pod| Change::Pod(pod.into())));
-    changes.extend(policies.into_iter().map(Change::Policy));
+    changes.extend(policies.into_iter().map(Box::new).map(Change::Policy));
     let mut world = World::new(Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: false });
     let start = Instant::now();
     world.apply_all(changes);

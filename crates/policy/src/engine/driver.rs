@@ -30,7 +30,7 @@ use crate::nft::one_way_flows::keep_one_way_flows;
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::nft::{TABLE, kernel};
-use crate::objects::{LocalPod, Problem, Text};
+use crate::objects::{LocalPod, Text};
 use crate::world::World;
 use weft_host::lock;
 use weft_host::rate_limit::{LogDedup, LogSampler};

@@ -77,7 +77,7 @@ impl Preview {
             changes.extend(
                 labels.map(|labels| Change::Namespace(Namespace { name: name.clone(), labels })),
             );
-            changes.extend(namespace.policies.values().cloned().map(Change::Policy));
+            changes.extend(namespace.policies.values().cloned().map(Box::new).map(Change::Policy));
         }
         world.apply_all(changes);
         Self { world, audited_namespaces: known.audited_namespaces.clone() }
@@ -146,7 +146,7 @@ impl Preview {
                     ));
                 }
                 let scope = PolicyScope::of_network_policy(&policy);
-                (Change::Policy(policy.clone()), policy.problems, scope)
+                (Change::Policy(Box::new(policy.clone())), policy.problems, scope)
             }
             (Some("policy.networking.k8s.io"), "ClusterNetworkPolicy") => {
                 let policy: ClusterPolicy =
@@ -161,7 +161,7 @@ impl Preview {
                     )
                 });
                 let scope = PolicyScope::of_cluster_policy(&policy, caveat);
-                (Change::ClusterPolicy(policy.clone()), policy.problems, scope)
+                (Change::ClusterPolicy(Box::new(policy.clone())), policy.problems, scope)
             }
             _ => {
                 return Err(format!(

@@ -35,9 +35,9 @@ pub(super) enum CachedObject {
     Json(Arc<str>),
 }
 
-/// Which pods to load from the file. They are most of a large one.
+/// Which pods to load from the file. Pods make up most of a large file.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Pods<'a> {
+pub(super) enum PodFilter<'a> {
     All,
     None,
     /// Those whose JSON contains this text.
@@ -159,7 +159,7 @@ pub(super) fn encode(
 pub(super) fn decode(
     mut content: impl BufRead,
     cluster: &str,
-    pods: Pods<'_>,
+    pods: PodFilter<'_>,
 ) -> Result<LoadedCache, CacheError> {
     let damaged = |why: String| CacheError::Damaged(why);
     let mut next_line = || {
@@ -184,9 +184,9 @@ pub(super) fn decode(
         count += 1;
         let is_wanted = match pods {
             _ if !line.starts_with(r#"{"pod":"#) => true,
-            Pods::All => true,
-            Pods::None => false,
-            Pods::Containing(text) => line.contains(text),
+            PodFilter::All => true,
+            PodFilter::None => false,
+            PodFilter::Containing(text) => line.contains(text),
         };
         if is_wanted {
             objects.push(decode_line(line.as_bytes()).map_err(damaged)?);
@@ -228,7 +228,7 @@ fn parse_object<T: serde::de::DeserializeOwned + Trim>(
 
 /// Reads the cache file. Returns `None` if it does not exist. An unusable file is logged and
 /// treated as absent.
-pub(super) fn load(path: &Path, cluster: &str, pods: Pods<'_>) -> Option<LoadedCache> {
+pub(super) fn load(path: &Path, cluster: &str, pods: PodFilter<'_>) -> Option<LoadedCache> {
     let open = || {
         if std::fs::metadata(path)?.len() > MAX_FILE_SIZE {
             return Err(io::Error::other("the file is too large to be a policy cache"));
@@ -255,7 +255,7 @@ pub(super) fn load(path: &Path, cluster: &str, pods: Pods<'_>) -> Option<LoadedC
 
 /// Returns the addresses that the cache file records for the pods of `node`.
 pub fn cached_pod_addresses(path: &Path, cluster: &str, node: &str) -> Vec<IpAddr> {
-    let cached = load(path, cluster, Pods::Containing(&format!("\"{node}\"")));
+    let cached = load(path, cluster, PodFilter::Containing(&format!("\"{node}\"")));
     let objects = cached.map(|cached| cached.objects).unwrap_or_default();
     let pods = objects.into_iter().filter_map(|(_, parsed)| match parsed.body {
         Body::Pod(pod) if !pod.host_network && pod.node.as_deref() == Some(node) => Some(pod),

@@ -240,7 +240,7 @@ mod tests {
         state.cache_writer.file.flush().unwrap();
         assert!(
             state.cache_writer.condition().is_none()
-                && cache::load(&path, "c", cache::Pods::All).is_some()
+                && cache::load(&path, "c", cache::PodFilter::All).is_some()
         );
     }
 
@@ -323,6 +323,6 @@ mod tests {
         });
         let state = lock(&state);
         assert_eq!(state.cache_writer.last_snapshot.map(|(changes, _)| changes), Some(100));
-        assert!(file.error().is_none() && cache::load(&path, "c", cache::Pods::All).is_some());
+        assert!(file.error().is_none() && cache::load(&path, "c", cache::PodFilter::All).is_some());
     }
 }

@@ -35,7 +35,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use weft_proto::api::Condition;
 
-use self::cache::{LoadedCache, ObjectCache, Pods};
+use self::cache::{LoadedCache, ObjectCache, PodFilter};
 use self::core::{Core, Object, Op, SelectsNodes, Source};
 use self::crd_upgrade::PolicyVersions;
 use self::item::Item;
@@ -269,7 +269,7 @@ impl Feed {
         cache: Option<(PathBuf, String)>,
     ) {
         // The pods are most of a large cache, and are loaded only if the API server fails.
-        let without_pods = load_cache(cache.clone(), Pods::None).await;
+        let without_pods = load_cache(cache.clone(), PodFilter::None).await;
         let mut cache = cache.filter(|_| without_pods.is_some());
         let versions = Arc::new(PolicyVersions::default());
         if let Some(cached) = without_pods {
@@ -312,7 +312,7 @@ impl Feed {
                 None => cache = None,
                 Some(false) => {}
                 Some(true) => {
-                    if let Some(cached) = load_cache(cache.take(), Pods::All).await {
+                    if let Some(cached) = load_cache(cache.take(), PodFilter::All).await {
                         self.shared.apply_cache(cached);
                     }
                 }
@@ -322,7 +322,10 @@ impl Feed {
 }
 
 /// Reads a cache file, given as its path and cluster ID.
-async fn load_cache(file: Option<(PathBuf, String)>, pods: Pods<'static>) -> Option<LoadedCache> {
+async fn load_cache(
+    file: Option<(PathBuf, String)>,
+    pods: PodFilter<'static>,
+) -> Option<LoadedCache> {
     let (path, cluster) = file?;
     weft_host::machine::blocking(move || cache::load(&path, &cluster, pods)).await.ok()?
 }
@@ -486,8 +489,8 @@ fn to_change(op: Op<ParsedObject>) -> Change {
             Body::Pod(pod) => Change::Pod(pod),
             Body::Namespace(namespace) => Change::Namespace(*namespace),
             Body::Node(node) => Change::Node(*node),
-            Body::Policy(policy) => Change::Policy(*policy),
-            Body::ClusterPolicy(policy) => Change::ClusterPolicy(*policy),
+            Body::Policy(policy) => Change::Policy(policy),
+            Body::ClusterPolicy(policy) => Change::ClusterPolicy(policy),
         },
         Op::Remove(source, key) => {
             let (namespace, name) = key.split_once('/').unwrap_or(("default", &key));

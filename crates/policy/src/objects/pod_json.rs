@@ -1,11 +1,12 @@
-//! Converts a pod back to the API server's format, for the policy cache.
+//! Converts a pod back to JSON, for the policy cache.
 
 use serde_json::{Value, json};
 
 use super::pod::{MIRROR_ANNOTATION, NamedPort, Phase, Pod};
 
 impl Pod {
-    /// Returns an object that parses to this pod. Timestamps keep only what the parser reads.
+    /// Returns an object that parses to this pod. The creation time is written as plain digits, and the
+    /// deletion time as an empty string.
     pub(crate) fn to_json(&self) -> Value {
         let mut metadata = json!({
             "namespace": self.key.namespace,

@@ -2,7 +2,9 @@
 //! their order.
 
 use std::fmt;
+use std::sync::Arc;
 
+use super::text::Interner;
 use crate::objects::{Labels, Text};
 
 /// A condition on one label.
@@ -20,7 +22,7 @@ pub enum Requirement {
 
 /// A label selector. It matches if all requirements hold, so an empty selector matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Selector(Vec<Requirement>);
+pub struct Selector(Arc<[Requirement]>);
 
 impl Selector {
     /// Returns the selector that matches everything.
@@ -38,7 +40,8 @@ impl Selector {
         }
         requirements.sort_unstable();
         requirements.dedup();
-        Self(requirements)
+        static SELECTORS: Interner<[Requirement]> = Interner::new();
+        Self(SELECTORS.intern(requirements.into()))
     }
 
     /// Returns the requirements, sorted.

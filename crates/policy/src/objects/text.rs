@@ -48,7 +48,7 @@ impl FromIterator<(String, String)> for Labels {
 }
 
 /// Keeps one copy of each value. Unreferenced values are dropped whenever the table has grown by an
-/// eighth.
+/// eighth, so the table never needs much more memory than at its fullest.
 pub(super) struct Interner<T: ?Sized>(LazyLock<Mutex<InternTable<T>>>);
 
 struct InternTable<T: ?Sized> {

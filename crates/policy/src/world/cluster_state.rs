@@ -135,7 +135,7 @@ impl ClusterState {
             }
             Change::Policy(policy) => {
                 let (namespace, name) = (policy.id.namespace.clone(), policy.id.name.clone());
-                self.set_policy(&namespace, name, Some(policy), touched);
+                self.set_policy(&namespace, name, Some(*policy), touched);
             }
             Change::PolicyGone(namespace, name) => self.set_policy(&namespace, name, None, touched),
             Change::AllPolicies(all) => {
@@ -148,10 +148,10 @@ impl ClusterState {
                 for (namespace, name) in gone {
                     self.set_policy(&namespace, name, None, touched);
                 }
-                all.into_iter().for_each(|one| self.apply(Change::Policy(one), touched));
+                all.into_iter().for_each(|one| self.apply(Change::Policy(one.into()), touched));
             }
             Change::ClusterPolicy(policy) => {
-                self.set_cluster_policy(&policy.id.name.clone(), Some(policy), touched);
+                self.set_cluster_policy(&policy.id.name.clone(), Some(*policy), touched);
             }
             Change::ClusterPolicyGone(name) => self.set_cluster_policy(&name, None, touched),
             Change::AllClusterPolicies(all) => {
@@ -159,7 +159,8 @@ impl ClusterState {
                 let old = self.cluster_policies.iter().map(|policy| policy.id.name.clone());
                 let gone: Vec<Text> = old.filter(|name| !new.contains(name)).collect();
                 gone.iter().for_each(|name| self.set_cluster_policy(name, None, touched));
-                all.into_iter().for_each(|one| self.apply(Change::ClusterPolicy(one), touched));
+                all.into_iter()
+                    .for_each(|one| self.apply(Change::ClusterPolicy(one.into()), touched));
             }
             Change::AuditedNamespaces(all) => {
                 self.audited_namespaces = all;

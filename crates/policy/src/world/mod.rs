@@ -76,13 +76,13 @@ pub enum Change {
     /// node to pods on other nodes has the overlay address as its source.
     Overlay(BTreeMap<IpAddr, Vec<IpAddr>>),
     /// A NetworkPolicy was created or updated.
-    Policy(NetworkPolicy),
+    Policy(Box<NetworkPolicy>),
     /// The NetworkPolicy with this namespace and name was deleted.
     PolicyGone(Text, Text),
     /// Replaces all NetworkPolicies.
     AllPolicies(Vec<NetworkPolicy>),
     /// A ClusterNetworkPolicy was created or updated.
-    ClusterPolicy(ClusterPolicy),
+    ClusterPolicy(Box<ClusterPolicy>),
     /// A ClusterNetworkPolicy was deleted.
     ClusterPolicyGone(Text),
     /// Replaces all ClusterNetworkPolicies.

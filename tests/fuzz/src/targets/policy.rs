@@ -61,11 +61,11 @@ pub(super) fn objects(bytes: &[u8]) {
             "Node" => serde_json::from_value(value).map(|o: Node| vec![Change::Node(o)]),
             "NetworkPolicy" => serde_json::from_value(value).map(|o: NetworkPolicy| {
                 assert!(o.problems.len() <= MAX_PROBLEMS, "problems are bounded");
-                vec![Change::Policy(o)]
+                vec![Change::Policy(Box::new(o))]
             }),
             "ClusterNetworkPolicy" => serde_json::from_value(value).map(|o: ClusterPolicy| {
                 assert!(o.problems.len() <= MAX_PROBLEMS, "problems are bounded");
-                vec![Change::ClusterPolicy(o)]
+                vec![Change::ClusterPolicy(Box::new(o))]
             }),
             _ => Ok(Vec::new()),
         }

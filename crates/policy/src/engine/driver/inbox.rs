@@ -162,6 +162,8 @@ impl Driver {
             && (self.inputs.synced || self.inputs.from_cache)
         {
             self.log_changes(&delta);
+        } else {
+            self.diagnostics.logged_pods.clear();
         }
         let mut request = ScanRequest { gone, ..ScanRequest::default() };
         let first_sync = self.inputs.synced && matches!(self.rules.stage, Stage::Retaining(_));

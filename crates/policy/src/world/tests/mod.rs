@@ -539,7 +539,7 @@ fn lists_replace_what_was_known() {
     let mut world = shop();
     world.apply(put_pod(&pod("job", &json!({ "role": "client" }), B)));
     let web: Pod = serde_json::from_value(pod("web", &json!({ "app": "web" }), A)).unwrap();
-    world.apply(Change::AllPods(vec![web]));
+    world.apply(Change::AllPods(vec![web.into()]));
     assert!(!tcp(&world, B, A, 80));
     world.apply(Change::AllPolicies(Vec::new()));
     assert_eq!(*world.state(), PolicyState::default());
