@@ -291,7 +291,9 @@ impl FastPath {
         if due {
             self.reconcile(route, observed, skip_qdiscs);
         }
-        self.tunnel_bypass = self.bypassable_tunnel(observed).and_then(TunnelBypass::detect);
+        self.tunnel_bypass = self
+            .bypassable_tunnel(observed)
+            .and_then(|ifindex| TunnelBypass::detect(ifindex, self.observers.own_queue));
         self.refresh_shared_state(observed);
         self.first_packet.refresh(&self.flows) || due
     }
@@ -347,6 +349,8 @@ impl FastPath {
                 );
             }
             status.logged_exclusions.clone_from(&excluded);
+        } else {
+            status.logged_exclusions.clear();
         }
         let uplink = self.program_config.and_then(|config| devices.get(&config.uplink?));
         status.uplink_filtered = uplink.is_some_and(TcState::has_foreign_filters);

@@ -11,24 +11,26 @@ use weft_netlink::sysctl;
 use weft_proto::names::VXLAN;
 
 use super::uapi::ETHTOOL_GTXCSUM;
-use crate::foreign::observers::captured_devices;
+use crate::foreign::observers::{captured_devices, has_nfqueue_reader};
 
 /// What the programs must know to bypass the VXLAN device.
 #[derive(Debug)]
 pub(super) struct TunnelBypass {
     pub(super) ifindex: u32,
-    /// The UDP source ports of the outer packets. `None` if the device must build those packets, which
-    /// does not affect the acceleration of external traffic.
+    /// The UDP source ports of the outer packets. `None` if the device must build those packets. The
+    /// uplink's programs then still forward the external connections of `FAST_PATH=first-packet`.
     pub(super) source_ports: Option<RangeInclusive<u16>>,
 }
 
 impl TunnelBypass {
-    /// Returns `None` while a packet capture runs on the VXLAN device, which has this ifindex.
-    pub(super) fn detect(ifindex: u32) -> Option<Self> {
+    /// Returns `None` while a packet capture runs on the VXLAN device, which has this ifindex, or while
+    /// another program reads an NFQUEUE, to which the host may send the outer packets.
+    pub(super) fn detect(ifindex: u32, own_queue: Option<u16>) -> Option<Self> {
         // Operators disable the offload if their NIC computes wrong checksums inside a tunnel.
         let is_possible = has_checksum_offload(VXLAN).unwrap_or(false) && !has_per_flow_ecmp();
         let source_ports = read_local_port_range().filter(|_| is_possible);
-        (!captured_devices().contains(&ifindex)).then_some(Self { ifindex, source_ports })
+        let is_observed = captured_devices().contains(&ifindex) || has_nfqueue_reader(own_queue);
+        (!is_observed).then_some(Self { ifindex, source_ports })
     }
 }
 

@@ -144,3 +144,40 @@ fn no_packet_skips_the_hosts_ipsec() -> Result {
     std::thread::sleep(std::time::Duration::from_millis(1100));
     assert_no_bypass(cluster.node(1), &flow, 5)
 }
+
+#[test]
+#[ignore = "needs bonding and VLANs: make test-cards"]
+fn a_vlan_on_a_bond_carries_the_bypass_through_a_failover() -> Result {
+    let mut cluster = Cluster::builder().nodes(2).stopped().start()?;
+    let other = cluster.node(2).netns();
+    for link in ["first", "second"] {
+        cluster
+            .node(1)
+            .netns()
+            .ip(&format!("link add {link} type veth peer {link} netns {}\n", other.name()))?;
+    }
+    for number in [1, 2] {
+        let node = cluster.node_mut(number);
+        node.netns().ip(&format!(
+            "link del eth0
+             link add both up type bond mode balance-xor miimon 50 xmit_hash_policy layer3+4
+             link set first master both
+             link set second master both
+             link add link both name tagged up type vlan id 10
+             address add {}/24 dev tagged\n",
+            node.plan.address
+        ))?;
+        node.start()?;
+    }
+    cluster.wait_ready()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    let stream = SteadyStream::start(&pods[0], &pods[1])?;
+    for change in ["link set first down\n", "link set first up\nlink set second down\n"] {
+        other.ip(change)?;
+        wait_for_echoes(&stream)?;
+        let flow = UdpFlow::new(&pods[0], &pods[1], pods[1].address())?;
+        wait_vxlan_bypass(cluster.node(1), change, || flow.exchange_small())?;
+    }
+    stream.stop().map(drop)
+}

@@ -12,6 +12,7 @@ mod observers;
 mod policy;
 mod tracking;
 mod underlay;
+mod underlay_changes;
 
 use std::fs::Permissions;
 use std::io::{Read, Write};

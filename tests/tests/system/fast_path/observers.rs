@@ -67,7 +67,7 @@ fn an_nfqueue_reader_moves_all_pods_to_the_slow_path() -> Result {
 }
 
 /// Binds to an NFQUEUE, as Suricata does at startup.
-fn bind_queue() -> Result<NetlinkSocket> {
+pub(super) fn bind_queue() -> Result<NetlinkSocket> {
     let (mut socket, mut batch) =
         (NetlinkSocket::open(NETLINK_NETFILTER as isize)?, Writer::default());
     batch.message(

@@ -2,6 +2,7 @@
 //! pass through it.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use anyhow::{Context, bail, ensure};
@@ -12,7 +13,7 @@ use weft_proto::names::{VNI, VXLAN, VXLAN_PORT, vxlan_mac};
 use weft_tests::stream::{SteadyStream, bulk};
 use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
 
-use super::observers::open_capture_socket;
+use super::observers::{bind_queue, open_capture_socket};
 use crate::detours::{drop_between, wait_detour};
 
 /// Packets per direction of a flow between two readings of the counters.
@@ -47,8 +48,8 @@ impl UdpFlow {
     }
 
     /// Sends datagrams, cycling through `lengths`, and verifies that each is echoed unchanged.
-    fn exchange(&self, lengths: impl Iterator<Item = usize> + Clone) -> Result {
-        let mut got = [0; 1500];
+    pub(super) fn exchange(&self, lengths: impl Iterator<Item = usize> + Clone) -> Result {
+        let mut got = [0; 2000];
         for length in lengths.cycle().take(PACKETS_PER_SAMPLE as usize) {
             let sent: Vec<u8> = (0..length).map(|at| (at * length) as u8).collect();
             self.client.send(&sent)?;
@@ -198,6 +199,7 @@ fn small_and_large_packets_of_a_flow_have_the_same_outer_source_port() -> Result
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     let receiver = cluster.node(2);
+    let mut distinct_ports = BTreeSet::new();
     for _ in 0..FLOWS {
         let flow = UdpFlow::new(&pods[0], &pods[1], pods[1].address())?;
         // The inner ports are 50 bytes after the start of the outer UDP header.
@@ -212,7 +214,9 @@ fn small_and_large_packets_of_a_flow_have_the_same_outer_source_port() -> Result
         let (_, elements) = ports.split_once("elements").context("no packet was seen")?;
         ensure!(!elements.contains(','), "{ports}");
         receiver.exec(&["nft", "delete table ip seen"])?;
+        distinct_ports.insert(elements.to_owned());
     }
+    ensure!(distinct_ports.len() > FLOWS / 2, "the flows share their ports: {distinct_ports:?}");
     Ok(())
 }
 
@@ -241,6 +245,11 @@ fn vxlan_bypass_is_off_when_packets_must_pass_the_device() -> Result {
     wait_no_bypass("a capture")?;
     drop(capture);
     wait_vxlan_bypass(node, "a flow after the capture", || flow.exchange_small())?;
+
+    let reader = node.netns().run(bind_queue)??;
+    wait_no_bypass("an NFQUEUE reader")?;
+    drop(reader);
+    wait_vxlan_bypass(node, "a flow after the reader", || flow.exchange_small())?;
 
     let rule = "nft table ip host { chain c { type filter hook output priority 0; udp dport 6784";
     let hash_policy = "sysctl net.ipv4.fib_multipath_hash_policy";
