@@ -6,19 +6,16 @@ use std::process::ExitCode;
 use weft_cli::Hooks;
 
 fn main() -> ExitCode {
-    // Read here rather than in the library, which would otherwise be recompiled for every commit.
-    let commit = option_env!("WEFT_COMMIT").filter(|commit| !commit.is_empty());
+    weft_host::build::set_commit(option_env!("WEFT_COMMIT"));
     let hooks = Hooks {
         daemon: weft_agent::run,
         cleanup: weft_agent::cleanup,
         preview_cleanup: weft_agent::preview_cleanup,
         lab,
-        commit,
     };
     weft_cli::run(std::env::args_os(), hooks)
 }
 
-#[cfg(feature = "lab")]
 fn lab(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     use clap::Parser;
     use weft_lab as lab;
@@ -31,12 +28,4 @@ fn lab(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
             Ok(ExitCode::from(if error.use_stderr() { 64 } else { 0 }))
         }
     }
-}
-
-#[cfg(not(feature = "lab"))]
-fn lab(_: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    anyhow::bail!(
-        "this binary, like the one in the container image, was built without `agent lab`: use a \
-         binary from `make build`"
-    )
 }

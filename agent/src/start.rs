@@ -37,6 +37,7 @@ use crate::{autodetect, restart, standby};
 
 /// Runs the agent until SIGTERM or SIGINT.
 pub fn run(mut config: Config) -> Result<()> {
+    weft_host::allocator::limit_fragmentation();
     // The host name is only the default for a new node.
     if !config.has_explicit_name()
         && let Some(name) = owner::stored_name(&config.state_dir, owner::identify_machine())
@@ -50,6 +51,7 @@ pub fn run(mut config: Config) -> Result<()> {
         config.node_name = name;
     }
     tracing::info!(
+        commit = weft_host::build::commit(),
         "weft {} starting: node={} ipalloc-range={}",
         env!("CARGO_PKG_VERSION"),
         config.node_name,

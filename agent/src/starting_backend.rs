@@ -181,6 +181,7 @@ impl StatusBackend for StartingBackend {
                 id: self.id.to_string(),
                 name: self.config.node_name.clone(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
+                commit: weft_host::build::commit().map(str::to_owned),
                 cluster: self.ledger().cluster().map(|it| it.to_string()).unwrap_or_default(),
                 uptime_s: self.started.elapsed().as_secs(),
                 underlay: Vec::new(),

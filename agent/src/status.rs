@@ -109,6 +109,7 @@ impl StatusReporter {
                 id: self.me.to_string(),
                 name: self.config.node_name.clone(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
+                commit: weft_host::build::commit().map(str::to_owned),
                 cluster: ledger.cluster().map(|c| c.to_string()).unwrap_or_default(),
                 uptime_s: self.started.elapsed().as_secs(),
                 underlay: self.underlay.clone(),

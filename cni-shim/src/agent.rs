@@ -6,6 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
+use weft_proto::api::routes::{Call, Route};
 use weft_proto::api::{
     ApiError, AttachRequest, Attachment, GcReply, GcRequest, JoinNetwork, LeaseInfo, NetworkInfo,
     Readiness, TOKEN_HEADER,
@@ -148,14 +149,14 @@ impl Agent {
     pub(crate) fn attach(&self, mut request: AttachRequest) -> Result<Attachment, AgentError> {
         self.decode(&retry_while_restarting(|wait| {
             request.wait_ms = Some(u64::try_from(wait.as_millis()).unwrap_or(0));
-            self.request("POST", "/v1/attachments", &request, wait + RESPONSE_MARGIN)
+            self.request(&Route::Attach.into(), &request, wait + RESPONSE_MARGIN)
         })?)
     }
 
     /// Returns a named network, or `None` if it does not exist or the agent is too old to know it.
     pub(crate) fn network(&self, name: &str) -> Result<Option<NetworkInfo>, AgentError> {
-        let path = format!("/v1/networks/{}", encode_segment(name));
-        match retry_while_restarting(|_| self.request("GET", &path, &(), CHECK_TIMEOUT)) {
+        let call = Route::GetNetwork.with(&[&encode_segment(name)]);
+        match retry_while_restarting(|_| self.request(&call, &(), CHECK_TIMEOUT)) {
             Err(error) if error.is_not_found() => Ok(None),
             result => self.decode(&result?).map(Some),
         }
@@ -169,15 +170,15 @@ impl Agent {
         user: &str,
         definition: &JoinNetwork,
     ) -> Result<NetworkInfo, AgentError> {
-        let path = format!("/v1/networks/{}/users/{user}", encode_segment(name));
-        let join = |wait| self.request("PUT", &path, definition, wait + RESPONSE_MARGIN);
+        let call = Route::JoinNetwork.with(&[&encode_segment(name), user]);
+        let join = |wait| self.request(&call, definition, wait + RESPONSE_MARGIN);
         self.decode(&retry_while_restarting(join)?)
     }
 
     /// Asks the agent to release the addresses of an attachment (a pod's interface). An unknown
     /// attachment counts as released.
     pub(crate) fn detach(&self, key: &AttachmentKey) -> Result<(), AgentError> {
-        match self.request("DELETE", &attachment_path(key), &(), DEL_TIMEOUT) {
+        match self.request(&with_key(Route::Detach, key), &(), DEL_TIMEOUT) {
             Err(error) if !error.is_not_found() => Err(error),
             _ => Ok(()),
         }
@@ -186,7 +187,7 @@ impl Agent {
     /// Returns the attachment's lease, if it has one. If the agent cannot tell, the error satisfies
     /// [`AgentError::is_unavailable`].
     pub(crate) fn attachment(&self, key: &AttachmentKey) -> Result<Option<LeaseInfo>, AgentError> {
-        match self.request("GET", &attachment_path(key), &(), CHECK_TIMEOUT) {
+        match self.request(&with_key(Route::GetAttachment, key), &(), CHECK_TIMEOUT) {
             Err(error) if error.is_not_found() => Ok(None),
             result => self.decode(&result?).map(Some),
         }
@@ -196,7 +197,7 @@ impl Agent {
     pub(crate) fn ready(&self) -> Result<Readiness, AgentError> {
         // Leave part of the 200 ms for process startup and exit.
         let timeout = names::CNI_STATUS_TIMEOUT.saturating_sub(Duration::from_millis(40));
-        let response = self.send("GET", "/v1/ready", &[], None, timeout)?;
+        let response = self.send(&Route::Ready.into(), &[], None, timeout)?;
         // The body reports readiness regardless of the HTTP status.
         serde_json::from_slice(&response.body).map_err(|_| self.error_from(&response))
     }
@@ -208,17 +209,16 @@ impl Agent {
         keep: Vec<AttachmentKey>,
     ) -> Result<GcReply, AgentError> {
         let request = GcRequest { keep, network: Some(network.to_owned()) };
-        self.decode(&self.request("POST", "/v1/gc", &request, GC_TIMEOUT)?)
+        self.decode(&self.request(&Route::CollectGarbage.into(), &request, GC_TIMEOUT)?)
     }
 
     fn request(
         &self,
-        method: &str,
-        path: &str,
+        call: &Call,
         body: &impl serde::Serialize,
         timeout: Duration,
     ) -> Result<Response, AgentError> {
-        let body = if matches!(method, "POST" | "PUT") {
+        let body = if call.route.max_body() > 0 {
             serde_json::to_vec(body).unwrap_or_default()
         } else {
             Vec::new()
@@ -226,9 +226,8 @@ impl Agent {
         let token = self.token();
         // Without a token file the agent probably never ran. Send the request anyway, because a
         // connection error shows that more clearly.
-        let is_public = method == "GET" && path.starts_with("/v1/attachments/");
-        let credential = token.as_deref().ok().filter(|_| !is_public);
-        let response = self.send(method, path, &body, credential, timeout)?;
+        let credential = token.as_deref().ok().filter(|_| call.route.access().needs_token());
+        let response = self.send(call, &body, credential, timeout)?;
         match response.status {
             200..=299 => Ok(response),
             401 | 403 => {
@@ -249,15 +248,15 @@ impl Agent {
 
     fn send(
         &self,
-        method: &str,
-        path: &str,
+        call: &Call,
         body: &[u8],
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Response, AgentError> {
         let mut headers = self.trace.clone();
         headers.extend(token.map(|token| (TOKEN_HEADER, token.to_owned())));
-        let request = Request { method, path, headers: &headers, body };
+        let request =
+            Request { method: call.route.method(), path: &call.uri, headers: &headers, body };
         let socket = self.run_dir.join(names::SOCKET_FILE);
         let target = Target { socket: &socket, address: Some(&self.address) };
         exchange(target, &request, CONNECT_TIMEOUT, timeout).map_err(|error| {
@@ -342,8 +341,8 @@ pub(crate) fn run_dir(conf: &Conf) -> PathBuf {
     PathBuf::from(conf.run_dir.as_deref().unwrap_or(names::RUN_DIR))
 }
 
-fn attachment_path(key: &AttachmentKey) -> String {
-    format!("/v1/attachments/{}/{}", encode_segment(&key.container_id), encode_segment(&key.ifname))
+fn with_key(route: Route, key: &AttachmentKey) -> Call {
+    route.with(&[&encode_segment(&key.container_id), &encode_segment(&key.ifname)])
 }
 
 fn is_header_value(text: &str) -> bool {

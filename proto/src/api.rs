@@ -18,6 +18,7 @@ pub mod named_networks;
 pub mod network;
 pub mod policy;
 pub mod reason;
+pub mod routes;
 pub mod services;
 pub mod takeover;
 pub mod workloads;
@@ -392,6 +393,9 @@ pub struct NodeStatus {
     pub name: String,
     /// Software version.
     pub version: String,
+    /// The commit that the agent was built from, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
     /// Cluster ID. Empty before bootstrap.
     pub cluster: String,
     /// Seconds since the agent started.

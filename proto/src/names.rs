@@ -48,6 +48,8 @@ pub const LEASES_FILE: &str = "leases.json";
 pub const TOKEN_FILE: &str = "token";
 /// Unix socket of the local API, in the run directory (mode 0600). The CNI plugin connects to it.
 pub const SOCKET_FILE: &str = "agent.sock";
+/// The socket of `weft-driver`, where Docker looks for the plugin `weft`.
+pub const DRIVER_SOCKET: &str = "/run/docker/plugins/weft.sock";
 /// Marker file in the run directory. The CNI plugin writes it when the agent reports that it is
 /// ready.
 pub const READY_FILE: &str = "ready";

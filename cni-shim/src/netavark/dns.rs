@@ -13,7 +13,7 @@ use serde_json::json;
 use weft_proto::api::dns::{MAX_INTERCEPTED_SERVERS, SEARCH_DOMAIN};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::cni::{CniError, CniResult, Env};
-use weft_proto::names::{PODMAN_RESOLVERS_DIR, host_ifname};
+use weft_proto::names::{DRIVER_SOCKET, PODMAN_RESOLVERS_DIR, host_ifname};
 
 use super::bridges;
 use super::network::Network;
@@ -26,7 +26,6 @@ use crate::{private_file, warn};
 /// An address at which the resolver always answers. podman does not tell plugins the servers of
 /// `podman run --dns`, so users of that flag list this address first.
 const RESOLVER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-const DRIVER_SOCKET: &str = "/run/docker/plugins/weft.sock";
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(5);
 const DISABLE_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -1,47 +1,23 @@
 //! Middleware that runs before every route. It blocks requests from foreign web pages (`Host` and
-//! `Origin` checks), requires the token except for a list of read-only routes, enforces the request
+//! `Origin` checks), applies the route's access rule, enforces the request
 //! timeout and records metrics.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::extract::{Request, State};
+use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use weft_config::ApiCallers;
 use weft_proto::api::TOKEN_HEADER;
+use weft_proto::api::routes::{Access, Route};
 
 use crate::response::{error_for_path, method_not_allowed};
 use crate::state::Api;
 use crate::stats::{ApiStats, method_label, route_label};
 use crate::token::Token;
-
-/// The paths that any local process may read. None of them reveals the pods of other nodes. A
-/// trailing slash stands for all paths below it.
-const PUBLIC_PATHS: &[&str] = &[
-    "/healthz",
-    "/readyz",
-    "/metrics",
-    "/report",
-    "/status",
-    "/status/",
-    "/ip",
-    "/ip/",
-    "/ipinfo/",
-    "/ring",
-    "/v1/attachments",
-    "/v1/attachments/",
-    "/v1/ready",
-    "/v1/status",
-    "/v1/cluster",
-    "/v1/config",
-    "/v1/policy",
-    "/ui",
-    "/v1/network",
-    "/v1/explain",
-];
 
 /// The reason for rejecting a request: metric label, HTTP status and error message.
 pub(crate) struct Rejection(&'static str, StatusCode, pub(crate) &'static str);
@@ -60,11 +36,19 @@ impl Drop for DisconnectGuard<'_> {
     }
 }
 
-/// Checks a request, runs its handler with a timeout, and records the outcome.
-pub(crate) async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
+/// Checks a request, runs its handler with a timeout, and records the outcome. The handler finds its
+/// [`Route`] among the extensions of the request.
+pub(crate) async fn guard(
+    State(api): State<Arc<Api>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let start = Instant::now();
     let path = request.uri().path().to_owned();
     let method = request.method().clone();
+    if let Some(route) = matched_route(&request) {
+        request.extensions_mut().insert(route);
+    }
     let mut disconnect = DisconnectGuard { stats: &api.stats, done: false };
     let response = match authorize(&api, &request) {
         Err(Rejection(reason, code, message)) => {
@@ -94,6 +78,11 @@ pub(crate) async fn guard(State(api): State<Arc<Api>>, request: Request, next: N
     response
 }
 
+fn matched_route(request: &Request) -> Option<Route> {
+    let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
+    Route::find(method, request.extensions().get::<MatchedPath>()?.as_str())
+}
+
 fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
     let Some(local) = &api.auth else { return Ok(()) };
     check_host(request)?;
@@ -106,8 +95,11 @@ fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
     }
     let path = request.uri().path();
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
-    let is_exempt = local.callers == ApiCallers::Any && (path == "/ip" || path.starts_with("/ip/"));
-    if is_read && is_readable_without_token(path) || is_exempt || has_token(&local.token, request) {
+    let is_exempt = match request.extensions().get::<Route>() {
+        Some(route) => is_open(*route, local.callers),
+        None => may_report_missing_route(path, is_read, local.callers),
+    };
+    if is_exempt || has_token(&local.token, request) {
         return Ok(());
     }
     if is_read {
@@ -127,12 +119,18 @@ fn authorize(api: &Api, request: &Request) -> Result<(), Rejection> {
     ))
 }
 
-fn is_readable_without_token(path: &str) -> bool {
-    let covers =
-        |public: &&str| path == *public || public.ends_with('/') && path.starts_with(public);
-    // Weave Net's clients detect missing features by a 404.
-    let is_unknown = route_label(path) == "other" && !path.starts_with("/v1/");
-    PUBLIC_PATHS.iter().any(covers) || is_unknown
+fn is_open(route: Route, callers: ApiCallers) -> bool {
+    !route.access().needs_token()
+        || route.access() == Access::Allocation && callers == ApiCallers::Any
+}
+
+/// Returns true if a caller without the token gets a 404 or 405 instead of a 403. Weave Net's clients
+/// detect missing features that way.
+fn may_report_missing_route(path: &str, is_read: bool, callers: ApiCallers) -> bool {
+    let is_unauthenticated_write =
+        |route: Route| route.method() != "GET" && is_open(route, callers);
+    !path.starts_with("/v1/")
+        && (is_read || Route::with_same_prefix(path).any(is_unauthenticated_write))
 }
 
 /// Accepts only an IP address or `localhost` as the host. This prevents DNS rebinding, where an

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The timeouts and size limits of a listener.
+/// The timeouts and connection limits of a listener.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// Timeout for reading the request headers, counted from their first byte or from the start of
@@ -10,11 +10,6 @@ pub struct Limits {
     pub header_timeout: Duration,
     /// Timeout for reading the request body.
     pub body_timeout: Duration,
-    /// Maximum size of a request body, in bytes.
-    pub max_body: usize,
-    /// Maximum size of a request body that contains a list, in bytes. Each attachment in a GC
-    /// request takes about 100 bytes, and each host port about 60.
-    pub max_list_body: usize,
     /// Maximum number of concurrent connections to a TCP port. Further connections are closed
     /// immediately.
     pub max_connections: usize,
@@ -35,8 +30,6 @@ impl Default for Limits {
         Self {
             header_timeout: Duration::from_secs(5),
             body_timeout: Duration::from_secs(5),
-            max_body: 64 * 1024,
-            max_list_body: 2 << 20,
             max_connections: 256,
             max_socket_connections: 4096,
             request_timeout: Duration::from_secs(70),

@@ -22,6 +22,6 @@ pub(crate) async fn list(State(api): ApiState) -> HandlerResult {
 
 /// `POST /v1/names/follow`.
 pub(crate) async fn follow(State(api): ApiState, request: Request) -> HandlerResult {
-    let request = read_json(&api, request, api.limits.max_body).await?;
+    let request = read_json(&api, request).await?;
     Ok(json(StatusCode::OK, &backend(&api)?.follow(request).await))
 }

@@ -11,9 +11,6 @@ use crate::response::{HandlerResult, no_content, v1_error};
 use crate::state::Api;
 use crate::v1::{ApiState, json_result, read_json};
 
-/// Maximum size of the body of a request to join a network.
-const MAX_BODY_LEN: usize = 4096;
-
 fn backend(api: &Api) -> Result<&Arc<dyn NetworkBackend>, BackendError> {
     let networks = api.backends.networks.as_ref();
     networks.ok_or_else(|| BackendError::NotReady(STILL_STARTING.to_owned()))
@@ -39,7 +36,7 @@ pub(crate) async fn join(
     Path((name, user)): Path<(String, String)>,
     request: Request,
 ) -> HandlerResult {
-    let request = read_json(&api, request, MAX_BODY_LEN).await?;
+    let request = read_json(&api, request).await?;
     Ok(json_result(async { backend(&api)?.join(name, user, request).await }.await))
 }
 

@@ -45,7 +45,7 @@ pub(crate) async fn explain(State(api): ApiState, RawQuery(raw): RawQuery) -> Re
 
 /// `POST /v1/policy/check`.
 pub(crate) async fn check(State(api): ApiState, request: Request) -> HandlerResult {
-    let query = WorkloadQuery::Check(read_json(&api, request, api.limits.max_list_body).await?);
+    let query = WorkloadQuery::Check(read_json(&api, request).await?);
     let result = match &api.backends.observer {
         Some(observer) => with_timeout(CHECK_TIMEOUT, observer.workloads(query)).await,
         None => Err(BackendError::NotReady(STILL_STARTING.to_owned())),

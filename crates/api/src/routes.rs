@@ -1,4 +1,4 @@
-//! The routing table of each listener.
+//! Connects the routes to their handlers, and selects the routes of each listener.
 
 use std::sync::Arc;
 
@@ -6,7 +6,8 @@ use axum::Router;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::middleware::{self, from_fn_with_state};
 use axum::response::Response;
-use axum::routing::{delete, get, post, put};
+use axum::routing::{MethodFilter, MethodRouter, on};
+use weft_proto::api::routes::{Access, Route};
 
 use crate::guard::guard;
 use crate::response::{method_not_allowed, not_found};
@@ -15,74 +16,92 @@ use crate::{diagnose, names, networks, policy, probes, services, ui, v1, weave};
 
 /// Returns the router for the read-only status listener.
 pub(crate) fn read_only(api: Arc<Api>) -> Router {
-    finalize_router(read_only_routes(), api)
+    build_router(api, |access| matches!(access, Access::Metrics | Access::Status) || access.is_ui())
 }
 
 /// Returns the router for the metrics listener.
 pub(crate) fn metrics_only(api: Arc<Api>) -> Router {
-    finalize_router(Router::new().route("/metrics", get(probes::prometheus)), api)
+    build_router(api, |access| access == Access::Metrics)
 }
 
 /// Returns the router for the local listener, which has all routes.
 pub(crate) fn all(api: Arc<Api>) -> Router {
-    let router = read_only_routes()
-        .route("/ip", get(weave::owned))
-        .route("/ip/{id}", post(weave::allocate).get(weave::lookup).delete(weave::release))
-        .route("/ip/{id}/{ip}", delete(weave::release_one))
-        .route(
-            "/ip/{id}/{ip}/{len}",
-            put(weave::claim).post(weave::allocate_in).get(weave::lookup_in),
-        )
-        .route("/ipinfo/defaultsubnet", get(weave::default_subnet))
-        .route("/ipinfo/tracker", get(weave::tracker))
-        .route("/ring", get(weave::ring))
-        .route("/connect", post(weave::connect))
-        .route("/forget", post(weave::forget))
-        .route("/expose/{ip}/{len}", post(weave::expose))
-        .route("/peer", delete(weave::leave))
-        .route("/peer/{name}", delete(weave::remove_peer))
-        .route("/v1/attachments", post(v1::attach).get(v1::leases))
-        .route("/v1/attachments/{container_id}/{ifname}", get(v1::attachment).delete(v1::detach))
-        .route("/v1/networks", get(networks::list))
-        .route("/v1/networks/{name}", get(networks::get).delete(networks::remove_users))
-        .route(
-            "/v1/networks/{name}/users/{user}",
-            put(networks::join).delete(networks::remove_user),
-        )
-        .route("/v1/gc", post(v1::gc))
-        .route("/v1/ready", get(v1::ready))
-        .route("/v1/status", get(v1::status))
-        .route("/v1/cluster", get(v1::cluster))
-        .route("/v1/takeover", get(v1::takeover).post(v1::request_takeover))
-        .route("/v1/config", get(v1::config))
-        .route("/v1/policy", get(policy::status))
-        .route("/v1/policy/explain", get(policy::explain))
-        .route("/v1/policy/check", post(policy::check))
-        .route("/v1/peers/{name}", delete(v1::remove_peer))
-        .route("/v1/peers/{name}/check", post(v1::check_peer_removal))
-        .route("/v1/names", get(names::list))
-        .route("/v1/names/follow", post(names::follow))
-        .route("/v1/services", get(services::list))
-        .route("/v1/ranges", post(v1::grow))
-        .route("/v1/ranges/check", post(v1::check_range))
-        .route("/v1/diagnose", post(diagnose::relay))
-        .route("/v1/recover", post(v1::recover));
-    finalize_router(router, api)
+    build_router(api, |_| true)
 }
 
-fn read_only_routes() -> Router<Arc<Api>> {
-    Router::new()
-        .route("/status", get(probes::status))
-        .route("/status/{part}", get(probes::status_part))
-        .route("/report", get(probes::full_report))
-        .route("/metrics", get(probes::prometheus))
-        .route("/healthz", get(probes::healthz))
-        .route("/readyz", get(probes::readyz))
-        .merge(ui::routes())
+fn handler(route: Route) -> MethodRouter<Arc<Api>> {
+    let method = match route.method() {
+        "POST" => MethodFilter::POST,
+        "PUT" => MethodFilter::PUT,
+        "DELETE" => MethodFilter::DELETE,
+        _ => MethodFilter::GET,
+    };
+    match route {
+        Route::Metrics => on(method, probes::prometheus),
+        Route::Health => on(method, probes::healthz),
+        Route::Readiness => on(method, probes::readyz),
+        Route::StatusText => on(method, probes::status),
+        Route::StatusSection => on(method, probes::status_part),
+        Route::Report => on(method, probes::full_report),
+        Route::ListIps => on(method, weave::owned),
+        Route::LookUpIp => on(method, weave::lookup),
+        Route::LookUpIpInSubnet => on(method, weave::lookup_in),
+        Route::AllocateIp => on(method, weave::allocate),
+        Route::AllocateIpInSubnet => on(method, weave::allocate_in),
+        Route::ClaimIp => on(method, weave::claim),
+        Route::ReleaseIps => on(method, weave::release),
+        Route::ReleaseIp => on(method, weave::release_one),
+        Route::DefaultSubnet => on(method, weave::default_subnet),
+        Route::Tracker => on(method, weave::tracker),
+        Route::Ring => on(method, weave::ring),
+        Route::Connect => on(method, weave::connect),
+        Route::Forget => on(method, weave::forget),
+        Route::Expose => on(method, weave::expose),
+        Route::Leave => on(method, weave::leave),
+        Route::RemoveWeavePeer => on(method, weave::remove_peer),
+        Route::ListAttachments => on(method, v1::leases),
+        Route::GetAttachment => on(method, v1::attachment),
+        Route::Attach => on(method, v1::attach),
+        Route::Detach => on(method, v1::detach),
+        Route::CollectGarbage => on(method, v1::gc),
+        Route::Ready => on(method, v1::ready),
+        Route::ListNetworks => on(method, networks::list),
+        Route::GetNetwork => on(method, networks::get),
+        Route::RemoveNetwork => on(method, networks::remove_users),
+        Route::JoinNetwork => on(method, networks::join),
+        Route::LeaveNetwork => on(method, networks::remove_user),
+        Route::ListNames => on(method, names::list),
+        Route::FollowNames => on(method, names::follow),
+        Route::Status => on(method, v1::status),
+        Route::Cluster => on(method, v1::cluster),
+        Route::Config => on(method, v1::config),
+        Route::Policy => on(method, policy::status),
+        Route::ExplainPolicy => on(method, policy::explain),
+        Route::CheckPolicy => on(method, policy::check),
+        Route::Services => on(method, services::list),
+        Route::Diagnose => on(method, diagnose::relay),
+        Route::RaiseLogLevel => on(method, diagnose::raise_log_level),
+        Route::Takeover => on(method, v1::takeover),
+        Route::RequestTakeover => on(method, v1::request_takeover),
+        Route::RemovePeer => on(method, v1::remove_peer),
+        Route::CheckPeerRemoval => on(method, v1::check_peer_removal),
+        Route::AddRange => on(method, v1::grow),
+        Route::CheckRange => on(method, v1::check_range),
+        Route::Recover => on(method, v1::recover),
+        Route::Ui
+        | Route::UiNetwork
+        | Route::ExplainCondition
+        | Route::UiNode
+        | Route::Flows
+        | Route::WorkloadMap
+        | Route::SuggestPolicy => on(method, ui::handle),
+    }
 }
 
-fn finalize_router(router: Router<Arc<Api>>, api: Arc<Api>) -> Router {
-    router
+fn build_router(api: Arc<Api>, is_served: fn(Access) -> bool) -> Router {
+    let routes = Route::ALL.iter().filter(|route| is_served(route.access()));
+    routes
+        .fold(Router::new(), |router, route| router.route(route.path(), handler(*route)))
         .fallback(|uri: Uri| async move { not_found(uri.path()) })
         .method_not_allowed_fallback(|uri: Uri| async move { method_not_allowed(uri.path()) })
         // A handler that panics fails only its own connection, not the whole agent: see
@@ -101,23 +120,4 @@ async fn close_if_body_unread(mut response: Response) -> Response {
         response.headers_mut().insert(header::CONNECTION, close);
     }
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::stats::route_label;
-
-    #[test]
-    fn every_route_has_a_metrics_label() {
-        // A `Router` cannot list its routes, so read them from this file.
-        let calls = include_str!("routes.rs").split(".route(").skip(1);
-        let paths = calls.filter_map(|call| call.trim_start().strip_prefix("\"/"));
-        let paths: Vec<_> =
-            paths.map(|rest| format!("/{}", rest.split('"').next().unwrap())).collect();
-        assert!(paths.len() > 30, "{paths:?}");
-        for path in paths.iter().map(String::as_str).chain(ui::PATHS) {
-            assert_ne!(route_label(path), "other", "{path} is missing from `route_label`");
-        }
-    }
 }

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody, to_bytes};
+use axum::extract::Request;
 use axum::http::StatusCode;
 use weft_cluster::leases::BackendError;
 use weft_config::ApiCallers;
+use weft_proto::api::routes::Route;
 
 use crate::backend::Backends;
 use crate::limits::Limits;
@@ -51,13 +53,14 @@ impl Api {
         Err(BackendError::NotReady(why.to_owned()))
     }
 
-    /// Reads a request body of at most `max_len` bytes, subject to the body timeout.
+    /// Reads a request body, subject to its route's size limit and the body timeout.
     pub(crate) async fn read_body(
         &self,
-        body: Body,
-        max_len: usize,
+        request: Request,
     ) -> Result<Vec<u8>, (StatusCode, String)> {
         let limits = self.limits;
+        let max_len = request.extensions().get::<Route>().map_or(0, |route| route.max_body());
+        let body = request.into_body();
         // Do not wait for a body whose declared length already exceeds the limit.
         let too_long = body.size_hint().lower() > max_len as u64;
         let body = if too_long { Body::empty() } else { body };

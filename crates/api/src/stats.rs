@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use weft_host::lock;
+use weft_proto::api::routes::{Route, first_segment};
 use weft_status::request_stats::StatsSnapshot;
 
 use crate::pending_claims::PendingClaims;
@@ -27,9 +28,9 @@ impl ApiStats {
     ) {
         let mut counters = lock(&self.counters);
         *counters.requests.entry((route, method, code)).or_default() += 1;
-        match (route, method) {
-            ("/v1/attachments", "POST") => counters.add.record(elapsed),
-            ("/v1/attachments", "DELETE") => counters.del.record(elapsed),
+        match (route == Route::Attach.path(), method) {
+            (true, "POST") => counters.add.record(elapsed),
+            (true, "DELETE") => counters.del.record(elapsed),
             _ => {}
         }
     }
@@ -57,47 +58,7 @@ impl ApiStats {
 /// Maps a path to a route label from a fixed set, so that clients cannot increase the cardinality
 /// of the metrics.
 pub(crate) fn route_label(path: &str) -> &'static str {
-    const ROUTES: &[&str] = &[
-        "/v1/attachments",
-        "/v1/gc",
-        "/v1/ready",
-        "/v1/status",
-        "/v1/cluster",
-        "/v1/config",
-        "/v1/policy",
-        "/v1/peers",
-        "/v1/ranges",
-        "/v1/recover",
-        "/v1/diagnose",
-        "/v1/takeover",
-        "/v1/network",
-        "/v1/networks",
-        "/v1/node",
-        "/v1/flows",
-        "/v1/map",
-        "/v1/services",
-        "/v1/names",
-        "/v1/explain",
-        "/ui",
-        "/ip",
-        "/ipinfo",
-        "/ring",
-        "/peer",
-        "/connect",
-        "/forget",
-        "/expose",
-        "/status",
-        "/report",
-        "/metrics",
-        "/healthz",
-        "/readyz",
-    ];
-    ROUTES
-        .iter()
-        .find(|route| {
-            path.strip_prefix(**route).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        })
-        .unwrap_or(&"other")
+    Route::with_same_prefix(path).next().map_or("other", |route| first_segment(route.path()))
 }
 
 /// Maps an HTTP method to a label from a fixed set.

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use weft_cluster::leases::BackendError;
 use weft_config::StatusUi;
 use weft_map::MapQuery;
 use weft_proto::api::flows::MAX_FLOWS;
+use weft_proto::api::routes::{Access, Route};
 use weft_status::condition_docs::explanation;
 
 use crate::backend::{Observer, STILL_STARTING};
@@ -28,39 +28,28 @@ const DEFAULT_FLOW_LIMIT: usize = 100;
 /// Maximum length of a name parameter. A pod's `namespace/name` has at most 317 bytes.
 const MAX_NAME_LEN: usize = 320;
 
-/// All paths that the web UI needs. They are read-only.
-pub const PATHS: [&str; 7] = [
-    "/ui",
-    "/v1/network",
-    "/v1/explain",
-    "/v1/node",
-    "/v1/flows",
-    "/v1/map",
-    "/v1/policy/suggestion",
-];
-/// The paths that reveal nothing about pods.
-const PUBLIC_PATHS: [&str; 3] = ["/ui", "/v1/network", "/v1/explain"];
-
-pub(crate) fn routes() -> Router<Arc<Api>> {
-    PATHS.into_iter().fold(Router::new(), |router, path| router.route(path, get(handle)))
-}
-
-async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
+pub(crate) async fn handle(
+    State(api): State<Arc<Api>>,
+    Extension(route): Extension<Route>,
+    request: Request,
+) -> Response {
     let uri = request.uri().clone();
     let (path, raw) = (uri.path(), uri.query());
     let Some(observer) = api.backends.observer.as_deref() else {
         return error_for_path(path, StatusCode::SERVICE_UNAVAILABLE, "not_ready", STILL_STARTING);
     };
-    if let Err(why) = authorize(&api, observer.exposure(), &request) {
+    if let Err(why) = authorize(&api, observer.exposure(), route, &request) {
         return error_for_path(path, StatusCode::FORBIDDEN, "forbidden", why);
     }
-    let mut response = match path {
-        "/ui" => page_response(),
-        "/v1/explain" => match explanation(&query_param(raw, "reason").unwrap_or_default()) {
-            Some(text) => ok(text),
-            None => v1_error(&BackendError::NotFound("reason: no such condition".to_owned())),
-        },
-        _ => match with_timeout(QUERY_TIMEOUT, query_observer(observer, path, raw)).await {
+    let mut response = match route {
+        Route::Ui => page_response(),
+        Route::ExplainCondition => {
+            match explanation(&query_param(raw, "reason").unwrap_or_default()) {
+                Some(text) => ok(text),
+                None => v1_error(&BackendError::NotFound("reason: no such condition".to_owned())),
+            }
+        }
+        _ => match with_timeout(QUERY_TIMEOUT, query_observer(observer, route, raw)).await {
             Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
             Err(error) => v1_error(&error),
         },
@@ -90,37 +79,41 @@ pub fn add_security_headers(response: &mut Response) {
 
 /// Checks access to a web UI route. Flows and the pods of other nodes are restricted to root, as
 /// they are in the kernel.
-fn authorize(api: &Api, exposure: StatusUi, request: &Request) -> Result<(), &'static str> {
-    let sensitive = !PUBLIC_PATHS.contains(&request.uri().path());
+fn authorize(
+    api: &Api,
+    exposure: StatusUi,
+    route: Route,
+    request: &Request,
+) -> Result<(), &'static str> {
     match (&api.auth, exposure) {
         // The guard has checked the token.
         (Some(_), _) => Ok(()),
         (None, StatusUi::Off) => {
             Err("the web UI is not served on this address: see STATUS_UI, or use `agent ui`")
         }
-        (None, StatusUi::Nodes) if sensitive => {
+        (None, StatusUi::Nodes) if route.access() != Access::UiNodes => {
             Err("pods and flows are not shown on this address (STATUS_UI=nodes): use `agent ui`")
         }
         (None, _) => check_host(request).map_err(|rejection| rejection.2),
     }
 }
 
-async fn query_observer(observer: &dyn Observer, path: &str, raw: Option<&str>) -> Document {
-    match path {
-        "/v1/network" => {
+async fn query_observer(observer: &dyn Observer, route: Route, raw: Option<&str>) -> Document {
+    match route {
+        Route::UiNetwork => {
             observer.network(number_param(raw, "after", 0, u64::MAX)?.unwrap_or(0)).await
         }
-        "/v1/node" => {
+        Route::UiNode => {
             let missing = || BackendError::BadRequest("name: expected a node name".to_owned());
             let name = name_param(raw, "name")?.ok_or_else(missing)?;
             observer.node(name, flag_param(raw, "fallback")?).await
         }
-        "/v1/map" => {
+        Route::WorkloadMap => {
             let parameters = Vec::from_iter(form_fields(raw.unwrap_or_default()));
             let query = MapQuery::parse(&parameters).map_err(BackendError::BadRequest)?;
             observer.workloads(WorkloadQuery::Map(query)).await
         }
-        "/v1/policy/suggestion" => {
+        Route::SuggestPolicy => {
             let missing = || BackendError::BadRequest("namespace: expected a name".to_owned());
             observer
                 .workloads(WorkloadQuery::Suggest(

@@ -47,10 +47,9 @@ pub(crate) fn json_result<T: Serialize>(result: Result<T, BackendError>) -> Resp
 pub(crate) async fn read_json<T: DeserializeOwned>(
     api: &Api,
     request: Request,
-    max_len: usize,
 ) -> Result<T, Response> {
     let body = api
-        .read_body(request.into_body(), max_len)
+        .read_body(request)
         .await
         .map_err(|(code, message)| api_error(code, "bad_request", message))?;
     serde_json::from_slice(&body)
@@ -78,7 +77,7 @@ fn validate_key(key: &AttachmentKey) -> Result<(), &'static str> {
 
 /// `POST /v1/attachments`.
 pub(crate) async fn attach(State(api): ApiState, request: Request) -> HandlerResult {
-    let mut request: AttachRequest = read_json(&api, request, api.limits.max_list_body).await?;
+    let mut request: AttachRequest = read_json(&api, request).await?;
     validate_key(&request.key).map_err(bad_request)?;
     let requested = request.wait_ms.map_or(ADD_TIMEOUT, Duration::from_millis);
     let wait = requested.min(ADD_TIMEOUT);
@@ -126,7 +125,7 @@ fn lease_not_found(key: &AttachmentKey) -> Response {
 
 /// `POST /v1/gc`.
 pub(crate) async fn gc(State(api): ApiState, request: Request) -> HandlerResult {
-    let request: GcRequest = read_json(&api, request, api.limits.max_list_body).await?;
+    let request: GcRequest = read_json(&api, request).await?;
     Ok(json_result(with_timeout(ADD_TIMEOUT, api.backends.attachments.gc(request)).await))
 }
 
@@ -153,7 +152,7 @@ pub(crate) async fn takeover(State(api): ApiState, RawQuery(raw): RawQuery) -> R
 
 /// `POST /v1/takeover`.
 pub(crate) async fn request_takeover(State(api): ApiState, request: Request) -> HandlerResult {
-    let TakeoverRequest { node, desired } = read_json(&api, request, api.limits.max_body).await?;
+    let TakeoverRequest { node, desired } = read_json(&api, request).await?;
     Ok(json_result(
         with_timeout(CLUSTER_OP_TIMEOUT, api.backends.migration.request_takeover(node, desired))
             .await,
@@ -227,7 +226,7 @@ pub(crate) async fn check_range(State(api): ApiState, request: Request) -> Handl
 }
 
 async fn read_range(api: &Api, request: Request) -> Result<ipnet::IpNet, Response> {
-    let request: GrowRequest = read_json(api, request, api.limits.max_body).await?;
+    let request: GrowRequest = read_json(api, request).await?;
     weft_config::parse_range(&request.range).map_err(|why| {
         bad_request(format!("range: {why}; expected a CIDR, for example 10.32.0.0/12"))
     })

@@ -225,10 +225,8 @@ pub(crate) async fn ring(State(api): ApiState, RawQuery(raw): RawQuery) -> Handl
 /// from both.
 async fn read_form(api: &Api, request: Request) -> Result<String, Response> {
     let mut fields = request.uri().query().unwrap_or_default().to_owned();
-    let body = api
-        .read_body(request.into_body(), api.limits.max_body)
-        .await
-        .map_err(|(code, message)| plain_error(code, &message))?;
+    let body =
+        api.read_body(request).await.map_err(|(code, message)| plain_error(code, &message))?;
     let body = String::from_utf8(body).map_err(|_| bad_request("the form is not valid UTF-8"))?;
     fields.push('&');
     fields.push_str(body.trim_end());

@@ -28,8 +28,18 @@ pub(crate) fn command() -> Command {
          a terminal and nothing is configured.",
     );
     let clients = [
-        "status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover", "flows",
-        "services", "ui",
+        "status",
+        "report",
+        "ps",
+        "rmpeer",
+        "connect",
+        "forget",
+        "grow",
+        "recover",
+        "flows",
+        "services",
+        "ui",
+        "log-level",
     ];
     for name in clients.iter().chain(super::diagnose::COMMANDS) {
         command = command

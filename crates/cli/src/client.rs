@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use weft_api::Token;
 use weft_config::Endpoint;
 use weft_http::Request;
+use weft_proto::api::routes::Call;
 use weft_proto::api::{ApiError, TOKEN_HEADER};
 use weft_proto::names::SOCKET_FILE;
 
@@ -69,27 +70,31 @@ impl Client {
         self.endpoint.http_addr
     }
 
-    /// Sends a GET request without the token.
-    pub(crate) fn get(&self, path: &str) -> Result<String, ClientError> {
-        self.request("GET", path, "", None)
+    /// Sends a request, with the token if its route needs it.
+    pub(crate) fn call(&self, call: impl Into<Call>, body: &str) -> Result<String, ClientError> {
+        let Call { route, uri } = call.into();
+        if route.access().needs_token() {
+            self.send_with_token(route.method(), &uri, body)
+        } else {
+            self.request(route.method(), &uri, body, None)
+        }
     }
 
-    /// Sends a GET request without the token and parses the JSON response.
-    pub(crate) fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        let body = self.get(path)?;
-        serde_json::from_str(&body).map_err(|error| self.invalid_response(error.to_string()))
-    }
-
-    /// Sends a GET request with the token and parses the JSON response.
-    pub(crate) fn get_json_with_token<T: DeserializeOwned>(
+    /// Sends a request without a body, and parses the JSON response.
+    pub(crate) fn get_json<T: DeserializeOwned>(
         &self,
-        path: &str,
+        call: impl Into<Call>,
     ) -> Result<T, ClientError> {
-        let body = self.send_with_token("GET", path, "")?;
+        let body = self.call(call, "")?;
         serde_json::from_str(&body).map_err(|error| self.invalid_response(error.to_string()))
     }
 
-    /// Sends a request with the token, which all routes that modify state require.
+    /// Returns the agent's `RUN_DIR`.
+    pub(crate) fn run_dir(&self) -> &Path {
+        &self.endpoint.run_dir
+    }
+
+    /// Sends a request with the token, and therefore to the Unix socket.
     pub(crate) fn send_with_token(
         &self,
         method: &str,
@@ -205,6 +210,8 @@ pub(crate) fn url_encode(text: &str) -> String {
 mod tests {
     use weft_testkit::TempDir;
 
+    use weft_proto::api::routes::Route;
+
     use super::*;
 
     #[test]
@@ -246,7 +253,7 @@ mod tests {
         let port = weft_testkit::listen_as_user(65534);
         let http_addr = port.local_addr().unwrap();
         let client = Client::new(Endpoint { http_addr, run_dir: dir.to_path_buf() });
-        let error = client.get("/v1/status").unwrap_err().to_string();
+        let error = client.call(Route::Status, "").unwrap_err().to_string();
         assert!(error.contains("owned by uid 65534"), "{error}");
         assert_eq!(
             port.accept().unwrap().0.read(&mut [0]).unwrap(),
@@ -259,7 +266,7 @@ mod tests {
     fn connection_errors_say_what_to_do() {
         let address: SocketAddr = "127.0.0.1:1".parse().unwrap();
         let client = Client::new(Endpoint { http_addr: address, run_dir: "/nonexistent".into() });
-        let text = client.get("/v1/status").unwrap_err().to_string();
+        let text = client.call(Route::Status, "").unwrap_err().to_string();
         assert!(
             text.contains("127.0.0.1:1 does not answer") && text.contains("HTTP_ADDR"),
             "{text}"

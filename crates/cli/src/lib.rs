@@ -8,6 +8,7 @@ mod diagnose;
 mod explain;
 mod flows;
 mod load_balancer;
+mod log_level;
 mod manifests;
 mod networks;
 mod out;
@@ -26,9 +27,6 @@ use std::process::ExitCode;
 
 use nix::sys::signal::{SigSet, Signal};
 use serde_json::json;
-use tracing_subscriber::fmt;
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 use weft_commands::terminal::format_help;
 use weft_commands::{Cli, Cmd, EX_USAGE, PolicyCmd};
 use weft_config::{Config, ConfigErrors, Env, Flags, LogFormat, ProcessEnv, VARS};
@@ -51,8 +49,6 @@ pub struct Hooks {
     pub preview_cleanup: fn(&Config) -> anyhow::Result<CleanupReport>,
     /// Runs `agent lab` with the arguments that follow `lab`.
     pub lab: fn(Vec<OsString>) -> anyhow::Result<ExitCode>,
-    /// The commit that the binary was built from, if it is a release build.
-    pub commit: Option<&'static str>,
 }
 
 /// Runs a command line and returns its exit code. The first argument is the program name.
@@ -96,7 +92,7 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
         },
         Some(Cmd::Preflight(args)) => preflight::preflight(&args, env, flags),
         Some(Cmd::Lab { args }) => into_exit_code((hooks.lab)(args)),
-        Some(Cmd::Version { output }) => into_exit_code(version(hooks.commit, output.output)),
+        Some(Cmd::Version { output }) => into_exit_code(version(output.output)),
         Some(Cmd::Config { running: false, output }) => match Config::parse(env, flags) {
             Ok(config) => {
                 into_exit_code(show_config(&running_config::report(&config), output.output))
@@ -164,6 +160,9 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Capture(args) => diagnose::capture(client, &args),
         Cmd::Config { output, .. } => into_exit_code(remote::config(client, output.output)),
         Cmd::Ps { names, output } => into_exit_code(remote::ps(client, &names, output.output)),
+        Cmd::LogLevel { level, duration, output } => {
+            into_exit_code(log_level::raise(client, level, &duration, output.output))
+        }
         Cmd::Services(args) => into_exit_code(services::services(client, &args)),
         Cmd::Flows(args) => into_exit_code(flows::flows(client, &args)),
         Cmd::Ui(args) => into_exit_code(ui::ui(client, &args)),
@@ -294,16 +293,12 @@ fn daemon(env: &dyn Env, flags: &Flags, hooks: Hooks) -> ExitCode {
 }
 
 fn init_log(config: &Config) {
-    let layer = fmt::layer().with_writer(|| LogWriter).with_ansi(std::io::stderr().is_terminal());
-    let filtered = tracing_subscriber::registry().with(config.log_targets());
-    // Ignore the error if this process already has a subscriber, as in the lab.
-    let _ = match config.log_format {
-        LogFormat::Text => filtered.with(layer).try_init(),
-        LogFormat::Json => filtered.with(layer.json().flatten_event(true)).try_init(),
-    };
+    let is_json = config.log.format == LogFormat::Json;
+    weft_host::logging::init(config.log.targets(), is_json, || LogWriter);
 }
 
-fn version(commit: Option<&str>, output: Output) -> std::io::Result<ExitCode> {
+fn version(output: Output) -> std::io::Result<ExitCode> {
+    let commit = weft_host::build::commit();
     let version = env!("CARGO_PKG_VERSION");
     let text = match output {
         Output::Text => format!("weft {version} ({})", commit.unwrap_or("not a release")),

@@ -9,6 +9,7 @@ use weft_commands::NetworkCmd;
 use weft_host::text::{join_first, sanitize};
 use weft_proto::api::dns::NameRecord;
 use weft_proto::api::named_networks::{HOST_USER, host_lease_id};
+use weft_proto::api::routes::Route;
 use weft_proto::api::{JoinNetwork, LeaseInfo, NetworkInfo};
 use weft_proto::ledger::{Isolation, format_ranges};
 use weft_status::format_columns;
@@ -40,11 +41,11 @@ pub(crate) fn run(client: &Client, command: NetworkCmd) -> anyhow::Result<ExitCo
 }
 
 fn fetch_networks(client: &Client) -> anyhow::Result<Vec<NetworkInfo>> {
-    Ok(client.get_json_with_token("/v1/networks")?)
+    Ok(client.get_json(Route::ListNetworks)?)
 }
 
 fn list_names(client: &Client, network: Option<&str>, output: Output) -> anyhow::Result<ExitCode> {
-    let mut records: Vec<NameRecord> = client.get_json_with_token("/v1/names")?;
+    let mut records: Vec<NameRecord> = client.get_json(Route::ListNames)?;
     if let Some(name) = network {
         fetch_network(client, name)?;
         records.retain(|record| record.network == name);
@@ -81,19 +82,15 @@ fn create(
         isolation: if is_internal { Isolation::Internal } else { Isolation::Isolated },
         choose_subnet: false,
     };
-    let path = user_path(name, USER);
-    let response = client.send_with_token("PUT", &path, &serde_json::to_string(&request)?)?;
+    let call = Route::JoinNetwork.with(&[&url_encode(name), USER]);
+    let response = client.call(call, &serde_json::to_string(&request)?)?;
     let network: NetworkInfo = serde_json::from_str(&response)?;
     let text = format!("this node uses the network {name} ({})", format_ranges(&network.subnets));
     print_result(text, &json!(network), output)
 }
 
 fn fetch_network(client: &Client, name: &str) -> anyhow::Result<NetworkInfo> {
-    Ok(client.get_json_with_token(&format!("/v1/networks/{}", url_encode(name)))?)
-}
-
-fn user_path(name: &str, user: &str) -> String {
-    format!("/v1/networks/{}/users/{user}", url_encode(name))
+    Ok(client.get_json(Route::GetNetwork.with(&[&url_encode(name)]))?)
 }
 
 fn expose(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCode> {
@@ -103,8 +100,8 @@ fn expose(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCod
         "every node already reaches the fixed addresses in {name}"
     );
     let request = serde_json::to_string(&JoinNetwork { subnets, isolation, choose_subnet: false })?;
-    client.send_with_token("PUT", &user_path(name, HOST_USER), &request)?;
-    let leases: Vec<LeaseInfo> = client.get_json_with_token("/v1/attachments")?;
+    client.call(Route::JoinNetwork.with(&[&url_encode(name), HOST_USER]), &request)?;
+    let leases: Vec<LeaseInfo> = client.get_json(Route::ListAttachments)?;
     let lease = leases.into_iter().find(|lease| lease.key.container_id == host_lease_id(name));
     let addresses =
         lease.context("the agent has leased no address: restart it, and try again")?.addresses;
@@ -115,15 +112,14 @@ fn expose(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCod
 
 fn hide(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCode> {
     fetch_network(client, name)?;
-    client.send_with_token("DELETE", &user_path(name, HOST_USER), "")?;
+    client.call(Route::LeaveNetwork.with(&[&url_encode(name), HOST_USER]), "")?;
     let text = format!("this node has no address in the network {name}");
     print_result(text, &json!({ "name": name, "addresses": [] }), output)
 }
 
 fn remove(client: &Client, name: &str, output: Output) -> anyhow::Result<ExitCode> {
-    let path = format!("/v1/networks/{}", url_encode(name));
-    client.get_json_with_token::<NetworkInfo>(&path)?;
-    client.send_with_token("DELETE", &path, "")?;
+    fetch_network(client, name)?;
+    client.call(Route::RemoveNetwork.with(&[&url_encode(name)]), "")?;
     let remaining = fetch_networks(client)?.into_iter().find(|network| network.name == name);
     let text = match &remaining {
         None => format!("the network {name} is deleted"),

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use weft_commands::CheckArgs;
 use weft_host::text::{pluralize, sanitize};
 use weft_kube::manifest::is_checked_kind;
+use weft_proto::api::routes::Route;
 use weft_proto::api::workloads::*;
 use weft_status::{format_columns, format_duration};
 
@@ -24,8 +25,8 @@ pub(crate) fn suggest(
     namespace: &str,
     allow_incomplete: bool,
 ) -> Result<ExitCode> {
-    let path = format!("/v1/policy/suggestion?namespace={}", url_encode(namespace));
-    let PolicySuggestion { coverage, yaml } = client.get_json_with_token(&path)?;
+    let call = Route::SuggestPolicy.query(format!("namespace={}", url_encode(namespace)));
+    let PolicySuggestion { coverage, yaml } = client.get_json(call)?;
     print_warnings(&coverage);
     // The output may be piped to `kubectl apply`, which ignores the exit code.
     ensure!(
@@ -54,8 +55,7 @@ fn run_check(client: &Client, args: &CheckArgs) -> Result<u8> {
     ensure!(has_files || args.namespace.is_none(), "-n applies only to the policies in -f FILE");
     let manifest = has_files.then(|| read_manifest(args)).transpose()?;
     let request = serde_json::to_string(&PolicyCheckRequest { manifest })?;
-    let result: PolicyCheck =
-        serde_json::from_str(&client.send_with_token("POST", "/v1/policy/check", &request)?)?;
+    let result: PolicyCheck = serde_json::from_str(&client.call(Route::CheckPolicy, &request)?)?;
     let basis = format!(
         "{} in {} of observation",
         pluralize(result.checked, "flow"),

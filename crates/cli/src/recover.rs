@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use weft_api::RECOVER_CONFIRM_PARAM;
 use weft_cluster::consensus::RecoverError;
 use weft_host::text::sanitize;
+use weft_proto::api::routes::Route;
 use weft_proto::api::{Condition, Reason, Status, VoterStatus};
 
 use crate::client::Client;
@@ -23,8 +24,8 @@ pub(crate) fn recover(
     output: Output,
 ) -> anyhow::Result<ExitCode> {
     if yes {
-        let path = format!("/v1/recover?{RECOVER_CONFIRM_PARAM}=true&force={force}");
-        let response = client.send_with_token("POST", &path, "")?;
+        let call = Route::Recover.query(format!("{RECOVER_CONFIRM_PARAM}=true&force={force}"));
+        let response = client.call(call, "")?;
         let response: Value = serde_json::from_str(&response)?;
         let text = format!(
             "the quorum was rebuilt from this node, at ledger position {}; the other nodes will \
@@ -34,7 +35,7 @@ pub(crate) fn recover(
         );
         return print_result(text, &response, output);
     }
-    let status: Status = client.get_json("/v1/status")?;
+    let status: Status = client.get_json(Route::Status)?;
     let text = match output {
         Output::Text => describe_recovery(&status),
         Output::Json => json!({

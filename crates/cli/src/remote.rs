@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use weft_commands::StatusSection;
 use weft_commands::names::Name;
 use weft_host::text::sanitize;
+use weft_proto::api::routes::{Call, Route};
 use weft_proto::api::{ClusterStatus, Health, LeaseInfo, Status};
 use weft_status::cluster;
 use weft_status::format_columns;
@@ -39,7 +40,7 @@ pub(crate) fn status(
     watch: bool,
     output: Output,
 ) -> std::io::Result<ExitCode> {
-    print_status(watch, output, |color| match client.get_json::<Status>("/v1/status") {
+    print_status(watch, output, |color| match client.get_json::<Status>(Route::Status) {
         Ok(status) => (status.health, format_status(&status, part, output, color)),
         Err(error) => (Health::Broken, format_unreachable(client, &error, output)),
     })
@@ -47,7 +48,7 @@ pub(crate) fn status(
 
 /// `agent status --all`.
 pub(crate) fn cluster(client: &Client, watch: bool, output: Output) -> std::io::Result<ExitCode> {
-    print_status(watch, output, |color| match client.get_json::<ClusterStatus>("/v1/cluster") {
+    print_status(watch, output, |color| match client.get_json::<ClusterStatus>(Route::Cluster) {
         Ok(status) => {
             let text = match output {
                 Output::Json => format!("{:#}", json!(status)),
@@ -136,18 +137,18 @@ fn format_unreachable(client: &Client, error: &ClientError, output: Output) -> S
 
 /// `agent report`. The output is always JSON.
 pub(crate) fn report(client: &Client) -> anyhow::Result<ExitCode> {
-    let report: Value = client.get_json("/report")?;
+    let report: Value = client.get_json(Route::Report)?;
     Ok(Printer::default().print(&format!("{report:#}")).map(|()| ExitCode::SUCCESS)?)
 }
 
 /// `agent config --running`.
 pub(crate) fn config(client: &Client, output: Output) -> anyhow::Result<ExitCode> {
-    Ok(super::show_config(&client.get_json("/v1/config")?, output)?)
+    Ok(super::show_config(&client.get_json(Route::Config)?, output)?)
 }
 
 /// `agent ps`.
 pub(crate) fn ps(client: &Client, names: &[String], output: Output) -> anyhow::Result<ExitCode> {
-    let mut leases: Vec<LeaseInfo> = client.get_json("/v1/attachments")?;
+    let mut leases: Vec<LeaseInfo> = client.get_json(Route::ListAttachments)?;
     let (mut selected, mut unknown) = (Vec::new(), Vec::new());
     for name in names {
         let is_local = |name: &String| leases.iter().any(|lease| matches_name(lease, name));
@@ -249,8 +250,8 @@ pub(crate) fn rmpeer(
 
 /// Sends the request of a dry run. Dry runs have their own routes, because an older agent would
 /// ignore a query parameter and make the change.
-fn send_dry_run(client: &Client, path: &str, body: &str) -> anyhow::Result<String> {
-    client.send_with_token("POST", path, body).context("the dry run failed")
+fn send_dry_run(client: &Client, call: Call, body: &str) -> anyhow::Result<String> {
+    client.call(call, body).context("the dry run failed")
 }
 
 fn check_peer_removal(
@@ -259,8 +260,8 @@ fn check_peer_removal(
     force: bool,
     output: Output,
 ) -> anyhow::Result<ExitCode> {
-    let path = format!("/v1/peers/{}/check?force={force}", url_encode(name));
-    let response: Value = serde_json::from_str(&send_dry_run(client, &path, "")?)?;
+    let call = Route::CheckPeerRemoval.with(&[&url_encode(name)]).query(format!("force={force}"));
+    let response: Value = serde_json::from_str(&send_dry_run(client, call, "")?)?;
     let text =
         format!("{name} would be removed, with its {} addresses (dry run)", response["addresses"]);
     print_result(text, &response, output)
@@ -272,8 +273,8 @@ fn remove_peer(
     force: bool,
     output: Output,
 ) -> anyhow::Result<ExitCode> {
-    let path = format!("/v1/peers/{}{}", url_encode(name), if force { "?force=true" } else { "" });
-    let response: Value = serde_json::from_str(&client.send_with_token("DELETE", &path, "")?)?;
+    let call = Route::RemovePeer.with(&[&url_encode(name)]).query(format!("force={force}"));
+    let response: Value = serde_json::from_str(&client.call(call, "")?)?;
     let text = format!(
         "{name} was removed; its {} addresses can be reused after the quarantine period \
          (QUARANTINE)",
@@ -294,11 +295,7 @@ pub(crate) fn connect(
     replace: bool,
     output: Output,
 ) -> anyhow::Result<ExitCode> {
-    client.send_with_token(
-        "POST",
-        "/connect",
-        &peers_form(targets, &format!("replace={replace}")),
-    )?;
+    client.call(Route::Connect, &peers_form(targets, &format!("replace={replace}")))?;
     let text = format!("connecting to {}; see `agent status connections`", targets.join(", "));
     print_result(text, &json!({ "targets": targets }), output)
 }
@@ -309,7 +306,7 @@ pub(crate) fn forget(
     targets: &[String],
     output: Output,
 ) -> anyhow::Result<ExitCode> {
-    client.send_with_token("POST", "/forget", &peers_form(targets, ""))?;
+    client.call(Route::Forget, &peers_form(targets, ""))?;
     let text = format!(
         "{} will not be dialed again; existing connections stay open. `agent status targets` \
          lists the remaining targets",
@@ -327,11 +324,11 @@ pub(crate) fn grow(
 ) -> anyhow::Result<ExitCode> {
     let body = json!({ "range": range });
     if dry_run {
-        send_dry_run(client, "/v1/ranges/check", &body.to_string())?;
+        send_dry_run(client, Route::CheckRange.into(), &body.to_string())?;
         let text = format!("{range} would become part of the pod network (dry run)");
         return print_result(text, &json!({ "range": range, "dry_run": true }), output);
     }
-    client.send_with_token("POST", "/v1/ranges", &body.to_string())?;
+    client.call(Route::AddRange, &body.to_string())?;
     print_result(format!("{range} is now part of the pod network"), &body, output)
 }
 

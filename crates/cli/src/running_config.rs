@@ -5,6 +5,7 @@ use ipnet::IpNet;
 use serde_json::Value;
 use weft_config::{Config, ConfigErrors, Endpoint, Flags, MapEnv, VARS};
 use weft_proto::api::Status;
+use weft_proto::api::routes::Route;
 use weft_proto::names::TOKEN_FILE;
 
 use crate::client::Client;
@@ -16,12 +17,12 @@ const IGNORED_SOURCES: [&str; 7] =
 
 /// Returns the configuration report of the local agent, if it responds.
 pub(crate) fn fetch(config: &Config) -> Option<Value> {
-    connect(config)?.get_json("/v1/config").ok()
+    connect(config)?.get_json(Route::Config).ok()
 }
 
 /// Returns the pod CIDRs of the local agent's cluster, if the agent responds and has joined one.
 pub(crate) fn fetch_pod_cidrs(config: &Config) -> Option<Vec<IpNet>> {
-    let status: Status = connect(config)?.get_json("/v1/status").ok()?;
+    let status: Status = connect(config)?.get_json(Route::Status).ok()?;
     (!status.node.cluster.is_empty()).then_some(status.ipam.ranges)
 }
 

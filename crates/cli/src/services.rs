@@ -7,6 +7,7 @@ use serde_json::json;
 use weft_commands::names::{Name, SERVICE};
 use weft_commands::{Output, ServicesArgs};
 use weft_host::text::sanitize;
+use weft_proto::api::routes::Route;
 use weft_proto::api::services::ServiceList;
 use weft_status::services::render;
 
@@ -37,5 +38,5 @@ pub(crate) fn services(client: &Client, args: &ServicesArgs) -> anyhow::Result<E
 }
 
 fn fetch(client: &Client, prefix: &str) -> Result<ServiceList, ClientError> {
-    client.get_json_with_token(&format!("/v1/services?name={}", url_encode(prefix)))
+    client.get_json(Route::Services.query(format!("name={}", url_encode(prefix))))
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use weft_commands::Ticker;
+use weft_proto::api::routes::Route;
 use weft_proto::api::{NodeTakeover, Reason, Stage, TakeoverRequest};
 use weft_proto::settings::Takeover;
 
@@ -163,7 +164,7 @@ fn await_old_agents(
         anyhow::ensure!(start.elapsed() < STEP_TIMEOUT, "nothing was removed: {why}");
         ticker.update(why);
         sleep(OLD_AGENT_POLL_INTERVAL);
-        nodes = with_retries(|| client.get_json_with_token("/v1/takeover"))?;
+        nodes = with_retries(|| client.get_json(Route::Takeover))?;
     }
     Ok(())
 }
@@ -183,13 +184,13 @@ fn ensure_nodes_exist(nodes: &[NodeTakeover], names: &NodeNames) -> anyhow::Resu
 /// Fetches the migration state of all nodes, retrying if the local agent has just restarted.
 fn fetch_progress(client: &Client) -> Result<Vec<NodeTakeover>, ClientError> {
     let _ticker = Ticker::start(QUERYING_MESSAGE);
-    with_retries(|| client.get_json_with_token("/v1/takeover"))
+    with_retries(|| client.get_json(Route::Takeover))
 }
 
 /// Fetches the current migration state of one node. Fails if that state is unknown.
 fn fetch_node(client: &Client, name: &str) -> Result<NodeTakeover, ClientError> {
     let nodes: Vec<NodeTakeover> =
-        client.get_json_with_token(&format!("/v1/takeover?node={}", url_encode(name)))?;
+        client.get_json(Route::Takeover.query(format!("node={}", url_encode(name))))?;
     let error = |code, message| Err(ClientError::Rejected { code, message });
     match nodes.into_iter().next() {
         None => error(404, "its agent does not answer".to_owned()),
@@ -239,7 +240,7 @@ fn run_step(
     // Pods come and go, so record which of them respond immediately before the step.
     let before = with_retries(|| fetch_node(client, node)).map_err(failed)?;
     let request = json!(TakeoverRequest { node: node.to_owned(), desired }).to_string();
-    with_retries(|| client.send_with_token("POST", "/v1/takeover", &request)).map_err(failed)?;
+    with_retries(|| client.call(Route::RequestTakeover, &request)).map_err(failed)?;
     let verified = await_step(client, &before, desired, true, &ticker)?;
     drop(ticker);
     let note = if verified { "" } else { "; not verified yet" };

@@ -26,7 +26,6 @@ fn hooks() -> Hooks {
         cleanup: |_| Ok(CleanupReport::default()),
         preview_cleanup: |_| Ok(CleanupReport::default()),
         lab: |args| Ok(ExitCode::from(u8::try_from(args.len()).unwrap())),
-        commit: None,
     }
 }
 
@@ -241,4 +240,9 @@ async fn commands_against_an_agent() {
         )
         .await;
     }
+}
+
+#[test]
+fn the_man_page_is_current() {
+    weft_testkit::check_man_page("weft-agent", args::command());
 }

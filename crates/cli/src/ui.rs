@@ -15,10 +15,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
-use weft_api::ui::{PATHS, add_security_headers, page_response};
+use weft_api::ui::{add_security_headers, page_response};
 use weft_api::{Limits, constant_time_eq, serve_ui_proxy};
 use weft_commands::UiArgs;
 use weft_host::machine;
+use weft_proto::api::routes::{Call, Route};
 
 use crate::client::{Client, ClientError};
 use crate::out::Printer;
@@ -31,7 +32,7 @@ struct Proxy {
 /// Serves the web UI until the process is stopped or, with `--until-eof`, stdin is closed.
 pub(crate) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
     // Fail early if no agent is running or its token is not readable.
-    client.send_with_token("GET", "/healthz", "")?;
+    client.send_with_token("GET", Route::Health.path(), "")?;
     let (stop_tx, stop_rx) = oneshot::channel::<()>();
     let mut stop_tx = Some(stop_tx);
     if let Some(stop_tx) = stop_tx.take_if(|_| args.until_eof) {
@@ -60,23 +61,24 @@ pub(crate) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
     served
 }
 
-/// Returns the path and query to request from the agent, if `uri` starts with the proxy's secret
+/// Returns what to request from the agent, if `uri` starts with the proxy's secret
 /// `key`, followed by one of the web UI's paths.
-fn upstream_path(key: &str, uri: &Uri) -> Option<String> {
+fn upstream_call(key: &str, uri: &Uri) -> Option<Call> {
     let (given, path) = uri.path().strip_prefix('/')?.split_at_checked(key.len())?;
     let has_key = constant_time_eq(key.as_bytes(), given.as_bytes());
     let query = uri.query().unwrap_or_default();
-    (has_key && PATHS.contains(&path)).then(|| format!("{path}?{query}"))
+    let route = Route::find("GET", path).filter(|route| has_key && route.access().is_ui())?;
+    Some(route.query(query))
 }
 
 async fn forward(State(proxy): State<Arc<Proxy>>, uri: Uri) -> Response {
-    let mut response = match upstream_path(&proxy.key, &uri) {
+    let mut response = match upstream_call(&proxy.key, &uri) {
         None => (StatusCode::NOT_FOUND, "open the URL that `agent ui` printed\n").into_response(),
-        Some(path) if path.starts_with("/ui?") => page_response(),
-        Some(path) => {
+        Some(Call { route: Route::Ui, .. }) => page_response(),
+        Some(Call { route, uri }) => {
             let content_type =
-                if path.starts_with("/v1/explain?") { "text/plain" } else { "application/json" };
-            match machine::blocking(move || proxy.client.send_with_token("GET", &path, "")).await {
+                if route == Route::ExplainCondition { "text/plain" } else { "application/json" };
+            match machine::blocking(move || proxy.client.send_with_token("GET", &uri, "")).await {
                 Ok(Ok(body)) => ([(header::CONTENT_TYPE, content_type)], body).into_response(),
                 Ok(Err(ClientError::Rejected { code, message })) => {
                     let code = StatusCode::from_u16(code).unwrap_or(StatusCode::BAD_GATEWAY);
@@ -97,7 +99,7 @@ mod tests {
 
     #[test]
     fn only_ui_requests_with_the_key_are_forwarded() {
-        let target = |uri: &str| upstream_path("abcd", &uri.parse().unwrap());
+        let target = |uri: &str| upstream_call("abcd", &uri.parse().unwrap()).map(|call| call.uri);
         assert_eq!(target("/abcd/v1/flows?pod=a%2Fb").as_deref(), Some("/v1/flows?pod=a%2Fb"));
         for other in [
             "/",

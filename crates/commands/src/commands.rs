@@ -83,6 +83,21 @@ pub enum Cmd {
     ///
     /// For a pod on another node, only the packet headers are captured.
     Capture(CaptureArgs),
+    /// Make a node log more for a while, without a restart
+    ///
+    /// Example: `agent log-level debug --for 30m`
+    ///
+    /// It includes weft-driver, if the node has it. `agent log-level info` ends it early.
+    LogLevel {
+        /// The least detail to log; a more detailed LOG_LEVEL or RUST_LOG stays in effect
+        #[arg(value_parser = ["info", "debug", "trace"])]
+        level: String,
+        /// Time until the configured level returns, at most 24h
+        #[arg(long = "for", default_value = "10m")]
+        duration: String,
+        #[command(flatten)]
+        output: OutputArg,
+    },
     /// Run the agent daemon
     Run,
     /// Print a node's state as JSON, or write a support archive

@@ -4,7 +4,10 @@ use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Inspect", &["status", "flows", "ui", "services", "ps", "config"]),
-    ("Diagnose", &["preflight", "test", "trace", "policy", "capture", "explain", "report"]),
+    (
+        "Diagnose",
+        &["preflight", "test", "trace", "policy", "capture", "explain", "log-level", "report"],
+    ),
     ("Change the cluster", &["takeover", "grow", "network", "rmpeer", "recover"]),
     ("Manage a node", &["run", "connect", "forget", "api-vip", "cleanup"]),
     ("Other", &["import-metallb", "lab", "completion", "version"]),

@@ -29,7 +29,6 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::Serialize;
-use tracing_subscriber::filter::Targets;
 
 pub use canary::SkippedChecks;
 pub use env::{Env, MapEnv, ProcessEnv, read_settings_file};
@@ -41,6 +40,7 @@ pub use keys::{
     read_key_file,
 };
 pub use load_balancer::{AddressRange, LoadBalancerConfig};
+pub use log::LogSettings;
 pub use misspelled::Misspelled;
 pub use multicast::MulticastDomains;
 pub use services::{NodePortAddresses, ServiceProxyMode};
@@ -232,10 +232,8 @@ pub struct Config {
     pub cni_cache_dir: PathBuf,
     /// How to locate the API server.
     pub kubernetes: Kubernetes,
-    /// Log output format.
-    pub log_format: LogFormat,
-    /// Log filter, from `RUST_LOG` if set, otherwise from `LOG_LEVEL`.
-    pub log_filter: String,
+    /// The log's format and filter.
+    pub log: LogSettings,
     /// How long an evicted node's blocks stay unused before they are reassigned.
     pub quarantine: Duration,
     /// How long a released address stays unused before it is leased again.
@@ -366,11 +364,6 @@ impl Config {
         is_set("UPLINK") && !self.uplink.is_empty() || is_set("NODE_IP") && self.node_ip.is_some()
     }
 
-    /// Returns the parsed [`Self::log_filter`].
-    pub fn log_targets(&self) -> Targets {
-        log::parse_targets(&self.log_filter).unwrap_or_default()
-    }
-
     /// Returns the output of `GET /v1/config` and `agent config -o json`, which contains no
     /// secrets. `fingerprint` identifies the key in use, which may come from another source and may
     /// have changed since startup.
@@ -470,7 +463,6 @@ fn read_config(r: &mut Reader<'_>) -> Config {
                 .to_owned(),
         );
     }
-    let level = r.get("LOG_LEVEL", String::new(), log::parse_level);
 
     // These variables are ignored, so no value may prevent startup.
     for var in VARS.iter().filter(|v| v.without_effect.is_some()) {
@@ -590,25 +582,13 @@ fn read_config(r: &mut Reader<'_>) -> Config {
             service_port: r.get("KUBERNETES_SERVICE_PORT", 443, value::port),
             namespace: r.get("POD_NAMESPACE", String::new(), value::namespace),
         },
-        log_format: r.keyword("LOG_FORMAT", [("text", LogFormat::Text), ("json", LogFormat::Json)]),
-        log_filter: read_log_filter(r).unwrap_or_else(|| log::default_filter(&level)),
+        log: LogSettings::read(r),
         quarantine: r.get("QUARANTINE", Duration::ZERO, parse_duration),
         lease_cooldown: r.get("LEASE_COOLDOWN", Duration::ZERO, parse_duration),
         // Must come last, after every call that adds values or warnings.
         values: r.take_sorted_values(),
         warnings: std::mem::take(&mut r.warnings),
     }
-}
-
-fn read_log_filter(r: &mut Reader<'_>) -> Option<String> {
-    let mut is_ignored = false;
-    let filter = r.get("RUST_LOG", None, |text| {
-        log::validate_filter(text).inspect(|filter| is_ignored = filter.is_none())
-    });
-    if is_ignored {
-        r.warnings.push("RUST_LOG is ignored: it needs a level, such as `debug`".to_owned());
-    }
-    filter
 }
 
 /// Returns the cluster keys and the file that they were read from, if any.

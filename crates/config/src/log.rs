@@ -2,10 +2,53 @@
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-use super::value::Parsed;
+use super::reader::Reader;
+use super::value::{LogFormat, Parsed};
 use super::words::list_keyword;
+use super::{ConfigErrors, Env, Flags};
 
-pub(super) fn parse_level(text: &str) -> Parsed<String> {
+/// The logging settings, which the agent and the driver share.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogSettings {
+    /// The output format.
+    pub format: LogFormat,
+    /// The filter, from `RUST_LOG` if set, otherwise from `LOG_LEVEL`.
+    pub filter: String,
+}
+
+impl LogSettings {
+    /// Reads only the logging variables. An invalid one is returned as an error, and counts as not set.
+    pub fn parse(env: &dyn Env, flags: &Flags) -> (Self, ConfigErrors) {
+        let mut r = Reader::new(env, flags);
+        (Self::read(&mut r), ConfigErrors(r.errors))
+    }
+
+    pub(super) fn read(r: &mut Reader<'_>) -> Self {
+        let level = r.get("LOG_LEVEL", "info".to_owned(), parse_level);
+        Self {
+            format: r.keyword("LOG_FORMAT", [("text", LogFormat::Text), ("json", LogFormat::Json)]),
+            filter: read_log_filter(r).unwrap_or_else(|| default_filter(&level)),
+        }
+    }
+
+    /// Returns the parsed filter.
+    pub fn targets(&self) -> Targets {
+        parse_targets(&self.filter).unwrap_or_default()
+    }
+}
+
+fn read_log_filter(r: &mut Reader<'_>) -> Option<String> {
+    let mut is_ignored = false;
+    let filter = r.get("RUST_LOG", None, |text| {
+        validate_filter(text).inspect(|filter| is_ignored = filter.is_none())
+    });
+    if is_ignored {
+        r.warnings.push("RUST_LOG is ignored: it needs a level, such as `debug`".to_owned());
+    }
+    filter
+}
+
+fn parse_level(text: &str) -> Parsed<String> {
     let lower = text.to_ascii_lowercase();
     match lower.as_str() {
         "error" | "warn" | "info" | "debug" | "trace" => Ok(lower),
@@ -35,10 +78,12 @@ const NOISY_LIBRARIES: &[&str] = &[
     "tower",
     "hyper",
     "hyper_util",
+    "bollard",
+    "axum",
 ];
 
 /// Returns a filter that logs weft at `level`, and noisy libraries at `warn` at most.
-pub(super) fn default_filter(level: &str) -> String {
+fn default_filter(level: &str) -> String {
     if level == "error" {
         return level.to_owned();
     }
@@ -57,7 +102,7 @@ pub(super) fn default_filter(level: &str) -> String {
 
 /// Returns `None` for a word such as `true` or `verbose`. As the name of a target that nothing logs
 /// under, it would silence the log.
-pub(super) fn validate_filter(text: &str) -> Parsed<Option<String>> {
+fn validate_filter(text: &str) -> Parsed<Option<String>> {
     if text.parse::<LevelFilter>().is_err() && list_keyword(text, true).is_some() {
         return Ok(None);
     }
@@ -70,7 +115,7 @@ pub(super) fn validate_filter(text: &str) -> Parsed<Option<String>> {
 }
 
 /// Parses comma-separated filter directives: `LEVEL`, `TARGET` or `TARGET=LEVEL`.
-pub(super) fn parse_targets(text: &str) -> Parsed<Targets> {
+fn parse_targets(text: &str) -> Parsed<Targets> {
     let mut directives = text.split(',').map(str::trim).filter(|text| !text.is_empty()).peekable();
     let errors = LevelFilter::ERROR;
     let if_empty = directives.peek().is_none().then(|| Targets::new().with_default(errors));

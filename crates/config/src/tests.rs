@@ -250,7 +250,7 @@ fn defaults() {
     assert!(config.expect_npc);
     assert!(config.password.is_empty() && config.warnings.is_empty());
     assert_eq!(config.cni_conf_dir, Some("/etc/cni/net.d".into()));
-    assert!(config.log_filter.starts_with(
+    assert!(config.log.filter.starts_with(
         "info,openraft=error,openraft::core::raft_core=off,openraft::replication=off,quinn=warn"
     ));
 }
@@ -371,10 +371,10 @@ fn no_list_silently_reads_a_keyword_as_a_name() {
     }
     for word in ["true", "verbose", "warning"] {
         let config = parse([("RUST_LOG", word)]).unwrap();
-        assert!(config.log_filter.starts_with("info,") && config.warnings.len() == 1, "{config:?}");
+        assert!(config.log.filter.starts_with("info,") && config.warnings.len() == 1, "{config:?}");
     }
     for filter in ["off", "weft_mesh", "quinn", "tokio=debug"] {
-        assert_eq!(parse([("RUST_LOG", filter)]).unwrap().log_filter, filter);
+        assert_eq!(parse([("RUST_LOG", filter)]).unwrap().log.filter, filter);
     }
 }
 
@@ -594,7 +594,7 @@ fn values_with_more_than_one_part() {
     assert_eq!(config.ipalloc_init, IpallocInit::Seed(vec!["a".into(), "b".into()]));
     assert_eq!(config.expose_ip, Some("10.96.0.1/16".parse().unwrap()));
     assert_eq!((config.cni_conf_dir, config.mtu, config.metrics_addr), (None, None, None));
-    assert_eq!(config.log_filter, "warn,weft_agent=trace");
+    assert_eq!(config.log.filter, "warn,weft_agent=trace");
     assert_eq!(config.quarantine, Duration::from_secs(5400));
 }
 

@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weft_http::{Request, Response};
 use weft_proto::api::named_networks::DOCKER_LEASE_NETWORK;
+use weft_proto::api::routes::{Call, Route};
 use weft_proto::api::{
     ApiError, AttachRequest, Attachment, JoinNetwork, LeaseInfo, NetworkInfo, NetworkRequest,
     Readiness,
@@ -58,12 +59,12 @@ impl Agent {
             named_network: Some(network),
         };
         let timeout = wait + LOCAL_TIMEOUT;
-        decode(&self.send("POST", "/v1/attachments", Some(&request), timeout).await?)
+        decode(&self.send(Route::Attach.into(), Some(&request), timeout).await?)
     }
 
     /// Frees a lease, if it exists.
     pub(crate) async fn detach(&self, key: &AttachmentKey) -> Result<(), AgentError> {
-        self.delete(&format!("/v1/attachments/{key}"), LOCAL_TIMEOUT).await
+        self.delete(Route::Detach.with(&[&key.container_id, &key.ifname]), LOCAL_TIMEOUT).await
     }
 
     pub(crate) async fn join(
@@ -73,7 +74,7 @@ impl Agent {
         request: &JoinNetwork,
         timeout: Duration,
     ) -> Result<NetworkInfo, AgentError> {
-        decode(&self.send("PUT", &user_path(name, user), Some(request), timeout).await?)
+        decode(&self.send(Route::JoinNetwork.with(&[name, user]), Some(request), timeout).await?)
     }
 
     pub(crate) async fn leave(
@@ -82,33 +83,33 @@ impl Agent {
         user: &str,
         timeout: Duration,
     ) -> Result<(), AgentError> {
-        self.delete(&user_path(name, user), timeout).await
+        self.delete(Route::LeaveNetwork.with(&[name, user]), timeout).await
     }
 
     pub(crate) async fn leases(&self) -> Result<Vec<LeaseInfo>, AgentError> {
-        self.get("/v1/attachments").await
+        self.get(Route::ListAttachments).await
     }
 
     pub(crate) async fn networks(&self) -> Result<Vec<NetworkInfo>, AgentError> {
-        self.get("/v1/networks").await
+        self.get(Route::ListNetworks).await
     }
 
     pub(crate) async fn node_name(&self) -> Result<String, AgentError> {
-        let status: serde_json::Value = self.get("/v1/status").await?;
+        let status: serde_json::Value = self.get(Route::Status).await?;
         let name = status["node"]["name"].as_str().map(str::to_owned);
         name.ok_or_else(|| AgentError::Rejected("the agent's status has no node name".to_owned()))
     }
 
     pub(crate) async fn is_ready(&self) -> bool {
-        self.get::<Readiness>("/v1/ready").await.is_ok_and(|readiness| readiness.ready)
+        self.get::<Readiness>(Route::Ready).await.is_ok_and(|readiness| readiness.ready)
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, AgentError> {
-        decode(&self.send("GET", path, None::<&()>, LOCAL_TIMEOUT).await?)
+    async fn get<T: DeserializeOwned>(&self, route: Route) -> Result<T, AgentError> {
+        decode(&self.send(route.into(), None::<&()>, LOCAL_TIMEOUT).await?)
     }
 
-    async fn delete(&self, path: &str, timeout: Duration) -> Result<(), AgentError> {
-        match self.send("DELETE", path, None::<&()>, timeout).await {
+    async fn delete(&self, call: Call, timeout: Duration) -> Result<(), AgentError> {
+        match self.send(call, None::<&()>, timeout).await {
             Ok(_) | Err(AgentError::NotFound(_)) => Ok(()),
             Err(error) => Err(error),
         }
@@ -116,13 +117,12 @@ impl Agent {
 
     async fn send(
         &self,
-        method: &str,
-        path: &str,
+        call: Call,
         body: Option<&impl Serialize>,
         timeout: Duration,
     ) -> Result<Response, AgentError> {
         let body = body.and_then(|body| serde_json::to_vec(body).ok()).unwrap_or_default();
-        let request = Request::new(method, "localhost", path);
+        let request = Request::new(call.route.method(), "localhost", &call.uri);
         let request = request.header("content-type", "application/json").body(&body);
         match tokio::time::timeout(timeout, request.send_to_agent(&self.run_dir)).await {
             Ok(Ok(response)) if response.is_success() => Ok(response),
@@ -137,10 +137,6 @@ impl Agent {
             )),
         }
     }
-}
-
-fn user_path(name: &str, user: &str) -> String {
-    format!("/v1/networks/{name}/users/{user}")
 }
 
 fn decode<T: DeserializeOwned>(response: &Response) -> Result<T, AgentError> {

@@ -11,6 +11,7 @@ mod driver;
 mod endpoints;
 mod engine;
 pub mod fuzz;
+mod logging;
 mod networks;
 mod options;
 mod outage;
@@ -23,7 +24,6 @@ mod state;
 mod systemd;
 mod validate;
 
-use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +32,6 @@ use anyhow::Context;
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 use weft_resolver::Resolver;
 
 use crate::driver::Driver;
@@ -54,9 +52,7 @@ pub fn run() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { INVALID_CONFIG_EXIT_CODE } else { 0 });
         }
     };
-    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    let log = log.with_ansi(std::io::stderr().is_terminal());
-    tracing_subscriber::registry().with(options.log.clone()).with(log).init();
+    logging::init(options.log.clone());
     weft_host::panics::abort_on_panic();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.map_err(anyhow::Error::from).and_then(|tasks| tasks.block_on(serve(options))) {
@@ -79,7 +75,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     driver.resume_resolvers().await;
     let podman_routes = podman::router(resolver.clone(), &options.run_dir).await;
     resolver.close_inherited();
-    let router = plugin::router(Arc::clone(&driver)).merge(podman_routes);
+    let router = plugin::router(Arc::clone(&driver)).merge(podman_routes).merge(logging::router());
     tokio::spawn(reconcile::run(Arc::clone(&driver)));
     tokio::spawn(engine::run(driver, options.docker_host));
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "the driver is ready");

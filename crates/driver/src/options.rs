@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use tracing_subscriber::filter::Targets;
 use weft_proto::names;
 
 /// The network and IPAM driver `weft` for Docker, and the DNS resolver for the containers of Docker
@@ -22,11 +21,12 @@ pub(crate) struct Options {
     #[arg(default_value = "unix:///run/docker.sock")]
     pub docker_host: String,
     /// Where to listen, unless systemd passes a socket
-    #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/weft.sock")]
+    #[arg(long, value_name = "PATH", default_value = names::DRIVER_SOCKET)]
     pub socket: PathBuf,
-    /// The log level. `debug` logs every call from Docker
-    #[arg(long, env = "RUST_LOG", value_name = "LEVEL", default_value = "info")]
-    pub log: Targets,
+    /// Overrides RUST_LOG and LOG_LEVEL, which work as for the agent, as does LOG_FORMAT. `debug` logs
+    /// every call from Docker
+    #[arg(long, value_name = "LEVEL")]
+    pub log: Option<String>,
 }
 
 fn parse_docker_host(url: &str) -> Result<String, &'static str> {
@@ -39,6 +39,12 @@ fn parse_docker_host(url: &str) -> Result<String, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_man_page_is_current() {
+        let command = <Options as clap::CommandFactory>::command();
+        weft_testkit::check_man_page("weft-driver", command);
+    }
 
     #[test]
     fn docker_host_must_be_a_unix_socket() {

@@ -4,6 +4,8 @@
 
 pub mod active_since;
 pub mod aligned_timer;
+pub mod allocator;
+pub mod build;
 pub mod debug_log;
 pub mod demand;
 pub mod disk;
@@ -11,6 +13,7 @@ pub mod files;
 pub mod fs;
 pub mod linux;
 mod locks;
+pub mod logging;
 pub mod lookup;
 pub mod machine;
 pub mod merge_join;

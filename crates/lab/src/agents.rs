@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use weft_proto::api::routes::Route;
 use weft_proto::api::{Readiness, Status};
 use weft_proto::names;
 
@@ -255,12 +256,12 @@ impl Agent {
 
     /// Fetches the agent's status with `GET /v1/status`.
     pub fn status(&self) -> Result<Status> {
-        self.request("GET", "/v1/status", b"")?.json()
+        self.request("GET", Route::Status.path(), b"")?.json()
     }
 
     /// Fetches the agent's readiness with `GET /v1/ready`.
     pub fn readiness(&self) -> Result<Readiness> {
-        self.request("GET", "/v1/ready", b"")?.json()
+        self.request("GET", Route::Ready.path(), b"")?.json()
     }
 
     /// Returns the resident set size in KiB.

@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 use weft_host::debug_log;
 use weft_http::Request;
 use weft_proto::api::dns::{FOLLOW_TIMEOUT, FollowNames, NameChanges};
+use weft_proto::api::routes::Route;
 
 use crate::zone::Zone;
 
@@ -80,11 +81,12 @@ async fn follow(
 }
 
 async fn fetch(run_dir: &Path, request: &FollowNames) -> Result<NameChanges> {
-    let response = Request::new("POST", "localhost", "/v1/names/follow")
-        .body(&serde_json::to_vec(request)?)
-        .max_response_bytes(MAX_RESPONSE_BYTES)
-        .send_to_agent(run_dir)
-        .await?;
+    let response =
+        Request::new(Route::FollowNames.method(), "localhost", Route::FollowNames.path())
+            .body(&serde_json::to_vec(request)?)
+            .max_response_bytes(MAX_RESPONSE_BYTES)
+            .send_to_agent(run_dir)
+            .await?;
     ensure!(response.is_success(), "status {}: {}", response.code, response.text().trim());
     response.json()
 }

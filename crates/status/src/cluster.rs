@@ -113,7 +113,11 @@ fn row(node: &NodeSummary) -> [String; 6] {
         state_label(node).to_owned(),
         if_responding(node.pods.to_string()),
         if_responding(format_duration(node.uptime_s)),
-        if node.version.is_empty() { "-".to_owned() } else { sanitize(&node.version) },
+        match &node.commit {
+            _ if node.version.is_empty() => "-".to_owned(),
+            Some(commit) => sanitize(&format!("{}+{commit}", node.version)),
+            None => sanitize(&node.version),
+        },
         why,
     ]
 }
@@ -124,8 +128,17 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn builds_of_one_version_differ_by_their_commit() {
+        let mut summary = NodeSummary { version: "1.2.3".into(), ..NodeSummary::default() };
+        assert_eq!(row(&summary)[4], "1.2.3");
+        summary.commit = Some("0123abc-dirty".into());
+        assert_eq!(row(&summary)[4], "1.2.3+0123abc-dirty");
+    }
+
     fn node(name: &str, health: Health, conditions: Vec<Condition>) -> NodeSummary {
         NodeSummary {
+            commit: None,
             name: name.into(),
             health,
             answers: true,

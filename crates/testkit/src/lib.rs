@@ -5,6 +5,7 @@
 
 pub mod ledger;
 mod listener;
+mod man_page;
 pub mod mesh;
 mod metrics;
 mod netns;
@@ -13,6 +14,7 @@ mod temp;
 mod wait;
 
 pub use listener::listen_as_user;
+pub use man_page::check_man_page;
 pub use metrics::check_metrics;
 pub use netns::{Ns, sh};
 pub use temp::TempDir;

@@ -20,6 +20,7 @@ pub fn status() -> Status {
             )
         }],
         node: NodeStatus {
+            commit: None,
             id: id('a'),
             name: "n1".into(),
             version: "0.1.0".into(),

@@ -28,6 +28,9 @@ pub struct NodeSummary {
     /// Software version.
     #[serde(default)]
     pub version: String,
+    /// The commit that the agent was built from, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
     /// Seconds since its agent started.
     #[serde(default)]
     pub uptime_s: u64,
@@ -53,6 +56,7 @@ impl From<Status> for NodeSummary {
             answers: true,
             kernel_answers: None,
             version: status.node.version,
+            commit: status.node.commit,
             uptime_s: status.node.uptime_s,
             pods: status.dataplane.pods,
             fast_path: status.dataplane.fast_path,

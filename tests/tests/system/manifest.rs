@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use weft_config::{Config, Flags, MapEnv, VARS};
+use weft_proto::api::routes::Route;
 use weft_proto::names;
 use weft_tests::Result;
 use weft_tests::manifest::{documents, read};
@@ -131,14 +132,15 @@ fn roles_are_bound_to_the_account_the_pods_run_as() -> Result {
 
 #[test]
 fn probes_use_existing_routes_and_the_listen_address() -> Result {
-    let routes = read("crates/api/src/routes.rs")?;
     let set = only_of_kind(&documents("deploy/daemonset.yaml")?, "DaemonSet")?;
     let container = set.pointer(CONTAINER_POINTER).context("no container")?;
     let mut paths = Vec::new();
     for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
         let get = &container[probe]["httpGet"];
         let path = get["path"].as_str().with_context(|| format!("{probe} has no path"))?;
-        ensure!(routes.contains(&format!(".route(\"{path}\", get(")), "{probe}: no route {path}");
+        let route =
+            Route::find("GET", path).with_context(|| format!("{probe}: no route {path}"))?;
+        ensure!(!route.access().needs_token(), "{probe}: the kubelet has no token");
         let address = format!("{}:{}", get["host"].as_str().unwrap_or_default(), get["port"]);
         ensure!(address == names::HTTP_ADDR, "{probe} connects to {address}");
         paths.push(path);

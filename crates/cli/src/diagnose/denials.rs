@@ -6,6 +6,7 @@ use serde_json::Value;
 use weft_diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 use weft_host::text::join_first;
 use weft_overlay::connect::Outcome;
+use weft_proto::api::routes::Route;
 
 use crate::client::{Client, url_encode};
 
@@ -42,7 +43,7 @@ pub(super) fn add_policy_hints(client: &Client, test: &Test, checks: &mut [Check
 pub(super) fn explain_connection(client: &Client, from: IpAddr, to: SocketAddr) -> Option<Value> {
     let [from, address] = [from, to.ip()].map(|address| url_encode(&address.to_string()));
     let query = format!("from={from}&to={address}&port={}", to.port());
-    client.get_json_with_token(&format!("/v1/policy/explain?{query}")).ok()
+    client.get_json(Route::ExplainPolicy.query(query)).ok()
 }
 
 struct Denial<'a> {

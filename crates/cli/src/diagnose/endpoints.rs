@@ -13,6 +13,7 @@ use weft_host::text::join_first;
 use weft_kube::services::search::{FoundService, FoundServices, ServiceSearch};
 use weft_kube::workload_pods::{WorkloadPod, WorkloadQuery};
 use weft_proto::api::Status;
+use weft_proto::api::routes::Route;
 
 use super::{parse_reply, run_on_nodes};
 use crate::client::Client;
@@ -190,7 +191,7 @@ pub(super) fn find_cluster_ips(client: &Client, service: ObjectName<'_>) -> Resu
 
 /// Sends the local agent a request that it answers by querying the API server.
 pub(super) fn look_up<T: DeserializeOwned>(client: &Client, request: &Request) -> Result<T> {
-    let local: Status = client.get_json("/v1/status")?;
+    let local: Status = client.get_json(Route::Status)?;
     let replies = run_on_nodes(client, &[local.node.name], request, API_LOOKUP_TIMEOUT)?;
     parse_reply(replies.first().context("the agent returned no reply")?)
         .map_err(|why| anyhow!("{why}"))

@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use weft_api::messages::{NodeReply, RelayRequest, StepError};
 use weft_diagnose::Request;
 use weft_host::text::sanitize;
+use weft_proto::api::routes::Route;
 
 use crate::client::Client;
 use crate::out::print_stderr;
@@ -43,8 +44,7 @@ fn run_on_nodes(
         request: serde_json::to_value(request)?,
         timeout_ms: u64::try_from(timeout.as_millis())?,
     };
-    let replies =
-        client.send_with_token("POST", "/v1/diagnose", &serde_json::to_string(&order)?)?;
+    let replies = client.call(Route::Diagnose, &serde_json::to_string(&order)?)?;
     Ok(serde_json::from_str(&replies)?)
 }
 

@@ -8,6 +8,7 @@ use serde_json::Value;
 use weft_commands::names::Name;
 use weft_commands::{EX_USAGE, ExplainArgs, Output};
 use weft_host::text::sanitize;
+use weft_proto::api::routes::Route;
 
 use super::endpoints::Endpoint;
 use super::resolver::{Role, resolve};
@@ -90,7 +91,7 @@ fn format_end(end: &Endpoint, other: &Endpoint) -> Result<String> {
 fn query(client: &Client, from: &str, to: &str, port: &str) -> Result<Value, ClientError> {
     let (port, protocol) = port.split_once('/').unwrap_or((port, ""));
     let [from, to, port, protocol] = [from, to, port, protocol].map(url_encode);
-    client.get_json_with_token(&format!(
-        "/v1/policy/explain?from={from}&to={to}&port={port}&protocol={protocol}"
-    ))
+    client.get_json(
+        Route::ExplainPolicy.query(format!("from={from}&to={to}&port={port}&protocol={protocol}")),
+    )
 }

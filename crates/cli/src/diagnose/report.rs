@@ -13,6 +13,7 @@ use weft_diagnose::report::Files;
 use weft_diagnose::report::pseudonyms::Pseudonyms;
 use weft_host::machine::now_ms;
 use weft_host::text::{join_first, pluralize, sanitize};
+use weft_proto::api::routes::Route;
 
 use super::{binary_output, exit_code, parse_reply, run_on_nodes};
 use crate::client::Client;
@@ -85,7 +86,7 @@ pub(crate) fn report(client: &Client, args: &ReportArgs) -> ExitCode {
 
 fn write_archive(client: &Client, args: &ReportArgs) -> anyhow::Result<bool> {
     let out = binary_output("an archive: add `> weft-report.tar.gz`")?;
-    let cluster: Value = client.get_json("/v1/cluster")?;
+    let cluster: Value = client.get_json(Route::Cluster)?;
     let names =
         cluster["nodes"].as_array().into_iter().flatten().filter_map(|it| it["name"].as_str());
     let mut all: Vec<String> = names.map(str::to_owned).collect();

@@ -13,6 +13,7 @@ use weft_diagnose::inbound::evaluate::INBOUND_CHECK;
 use weft_diagnose::test::evaluate::{Check, CheckResult, Node, Test};
 use weft_diagnose::test::{MAX_EXTERNAL_TARGETS, MAX_NODES, Plan, encode_query};
 use weft_host::text::{pluralize, sanitize};
+use weft_proto::api::routes::Route;
 
 use super::resolver::{Role, resolve};
 use super::{exit_code, parse_reply, run_on_nodes};
@@ -141,7 +142,7 @@ pub(super) fn run_test_steps(
 ) -> anyhow::Result<Test> {
     let size = match nodes.len() {
         0 => {
-            let status: serde_json::Value = client.get_json("/v1/status")?;
+            let status: serde_json::Value = client.get_json(Route::Status)?;
             status["mesh"]["members"].as_array().map_or(0, Vec::len) + 1
         }
         named => named,

@@ -3,6 +3,7 @@
 use weft_commands::{FlowsArgs, Verdict};
 use weft_diagnose::flows::add_missing_flows;
 use weft_proto::api::flows::{Flow, Flows, MAX_FLOWS};
+use weft_proto::api::routes::Route;
 
 use super::filter::Filter;
 use crate::client::{Client, ClientError, url_encode};
@@ -20,14 +21,14 @@ pub(super) fn fetch(
     let default_limit = if args.follow { MAX_FLOWS } else { DEFAULT_LIMIT };
     let limit = args.limit.map_or(default_limit, |limit| limit as usize);
     let query = |pattern: &str, port: Option<u16>, limit: usize| {
-        client.get_json_with_token::<Flows>(&format!(
-            "/v1/flows?pod={}&node={}&all={}&refused={}&limit={limit}{}",
+        client.get_json::<Flows>(Route::Flows.query(format!(
+            "pod={}&node={}&all={}&refused={}&limit={limit}{}",
             url_encode(pattern),
             url_encode(args.node.as_deref().unwrap_or_default()),
             args.all,
             args.refused || args.verdict == [Verdict::Denied],
             port.map(|port| format!("&port={port}")).unwrap_or_default(),
-        ))
+        )))
     };
     let port = args.port.map(|port| port.number);
     let is_filtered_here = args.has_filter_flags() || filter.is_exact();

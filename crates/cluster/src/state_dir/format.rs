@@ -39,7 +39,8 @@ pub enum FormatError {
     #[error(
         "{} says that weft {writer} wrote these files in a newer format (form {form}); this is \
          weft {}, which reads formats up to {NETWORKS_FORMAT}. Nothing was changed: start weft {writer} or \
-         newer on this node. To downgrade across this format change, rejoin as a new node: stop \
+         newer on this node. To downgrade, first remove what needs the newer format from the cluster, \
+         then rejoin as a new node: stop \
          its pods, run `agent rmpeer` with --force on another node, then move the directory away",
         .path.display(), env!("CARGO_PKG_VERSION")
     )]

@@ -27,7 +27,8 @@ struct FieldRule {
 }
 
 /// Fields that a selector may use in addition to the metadata fields, by `PLURAL.GROUP`.
-const SELECTABLE_FIELDS: [(&str, &[&str]); 6] = [
+const SELECTABLE_FIELDS: [(&str, &[&str]); 7] = [
+    ("services", &["spec.clusterIP"]),
     (
         "pods",
         &[

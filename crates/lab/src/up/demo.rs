@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 use weft_host::rlimit::raise_file_limit;
+use weft_proto::api::routes::Route;
 
 use crate::agents::Agent;
 use crate::args::Args;
@@ -207,8 +208,8 @@ impl Lab {
 fn read_complete_map(agent: &Agent) -> Result<MapSummary> {
     sleep(MAP_POLL_INTERVAL);
     // The map accepts flows that are some seconds old, but a suggestion makes all nodes update theirs.
-    agent.request("GET", "/v1/policy/suggestion?namespace=shop", b"")?;
-    let map: MapSummary = agent.request("GET", "/v1/map", b"")?.json()?;
+    agent.request("GET", &Route::SuggestPolicy.query("namespace=shop").uri, b"")?;
+    let map: MapSummary = agent.request("GET", Route::WorkloadMap.path(), b"")?.json()?;
     // A rate shows that the flow is also in the conntrack snapshot that `agent flows` lists.
     let has_rate = |link: &&Value| link["traffic"]["bytes_per_second"].as_f64() > Some(0.0);
     let (measured, expected) = (map.links.iter().filter(has_rate).count(), shop::flow_count());

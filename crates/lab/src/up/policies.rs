@@ -4,6 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use weft_host::text::{pluralize, sanitize};
 use weft_proto::api::ApiError;
+use weft_proto::api::routes::Route;
 use weft_proto::api::workloads::{PolicyCheck, PolicyCheckRequest};
 
 use crate::agents::Agent;
@@ -116,7 +117,7 @@ fn check_policies(agent: &Agent, policies: &[Policy]) -> Result<PolicyCheck> {
     let items = Vec::from_iter(policies.iter().map(|policy| &policy.object));
     let manifest = Some(json!({"kind": "List", "items": items}).to_string());
     let body = serde_json::to_vec(&PolicyCheckRequest { manifest })?;
-    let response = agent.request("POST", "/v1/policy/check", &body)?;
+    let response = agent.request("POST", Route::CheckPolicy.path(), &body)?;
     if !response.is_success() {
         bail!("nothing was applied: {}", response.json::<ApiError>()?.message);
     }

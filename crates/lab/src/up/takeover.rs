@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use weft_proto::api::NodeTakeover;
+use weft_proto::api::routes::Route;
 
 use crate::connections::Connections;
 use crate::netns::Netns;
@@ -53,8 +54,9 @@ impl Lab {
         let deadline = Instant::now() + DISCOVERY_TIMEOUT;
         loop {
             stop_if_interrupted()?;
-            let nodes =
-                first.request("GET", "/v1/takeover", b"").and_then(|response| response.json());
+            let nodes = first
+                .request("GET", Route::Takeover.path(), b"")
+                .and_then(|response| response.json());
             let nodes: Vec<NodeTakeover> = nodes.unwrap_or_default();
             let known = nodes.iter().filter(|node| node.stage.is_some()).count();
             if known == self.agents.len() {

@@ -89,6 +89,7 @@ impl StatusBackend for CountingBackend {
             health: Health::Ok,
             conditions: Vec::new(),
             node: NodeStatus {
+                commit: None,
                 id: "1".repeat(32),
                 name: "n1".to_owned(),
                 version: "0".to_owned(),

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use weft_proto::Family;
 use weft_tests::engines::{ENGINE_TIMEOUT, Host, IMAGE};
 use weft_tests::stream::SteadyStream;
-use weft_tests::{Cluster, Result, manifest, wait_until};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, manifest, wait_until};
 
 use super::systemd_hosts::{PACKAGE, start_hosts, wait_status_ok};
 
@@ -66,6 +66,7 @@ fn the_quick_start_connects_a_compose_application_to_its_database() -> Result {
         wait_status_ok(host)?;
     }
     check_lookups_during_an_upgrade(&hosts[0])?;
+    check_shared_log_settings(&hosts[1])?;
     check_renamed_host(&hosts[0], &database)
 }
 
@@ -95,6 +96,22 @@ fn check_lookups_during_an_upgrade(host: &Host) -> Result {
     let tables = || host.container_netns("shop-web-1")?.exec(&["nft", "list", "tables"]);
     wait_until("Docker's DNS to take over", ENGINE_TIMEOUT, || Ok(!tables()?.contains("weft")))?;
     host.sh("systemctl start weft-driver").map(drop)
+}
+
+fn check_shared_log_settings(host: &Host) -> Result {
+    host.sh("printf 'LOG_FORMAT=json\\nLOG_LEVEL=warn\\n' >>/etc/default/weft")?;
+    host.sh("systemctl restart weft-driver")?;
+    let output = host.sh("agent log-level debug")?;
+    ensure!(output.contains("(agent, weft-driver)"), "{output}");
+    let read_journal = || host.sh("journalctl --sync; journalctl --merge --output cat");
+    wait_until("the driver's JSON log", WAIT_TIMEOUT, || {
+        Ok(read_journal()?.contains(r#""message":"the log level is at least debug"#))
+    })?;
+    ensure!(
+        !read_journal()?.contains(r#""message":"the driver is ready""#),
+        "LOG_LEVEL is ignored"
+    );
+    Ok(())
 }
 
 fn check_renamed_host(host: &Host, database: &str) -> Result {
