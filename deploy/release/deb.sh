@@ -23,6 +23,11 @@ install -D -m 644 deploy/package/weft.default "$root/usr/lib/weft/weft.default"
 install -D -m 644 deploy/package/copyright "$root/usr/share/doc/weft/copyright"
 gzip -9n <"$licenses" >"$root/usr/share/doc/weft/licences-of-others.gz"
 gzip -9n <CHANGELOG.md >"$root/usr/share/doc/weft/NEWS.md.gz"
+# Messages name the manual's pages by their path in the repository.
+find README.md ARCHITECTURE.md SECURITY.md CHANGELOG.md docs -regex '.*\.\(md\|png\|svg\)' \
+    -exec cp --parents --no-preserve=mode -t "$root/usr/share/doc/weft" {} +
+install -D -m 644 -t "$root/usr/share/man/man8" deploy/package/*.8
+gzip -9n "$root"/usr/share/man/man8/*
 mkdir -p "$root/usr/bin" "$root/DEBIAN"
 ln -s ../lib/weft/agent "$root/usr/bin/weft-agent"
 install -t "$root/DEBIAN" deploy/package/{postinst,prerm,postrm}

@@ -12,6 +12,17 @@ use weft_image::{Binary, Image, Labels};
 use weft_testkit::TempDir;
 use weft_tests::{Result, binaries, manifest, stub_scripts};
 
+const RELEASE_INPUTS: [&str; 9] = [
+    "deploy",
+    "docs",
+    "examples",
+    "README.md",
+    "ARCHITECTURE.md",
+    "SECURITY.md",
+    "CHANGELOG.md",
+    "Cargo.toml",
+    "LICENSE",
+];
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const IMAGE_NAME: &str = "ghcr.io/example/weft";
 const SOURCE: &str = "https://github.com/example/weft";
@@ -87,7 +98,7 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
     let scratch = TempDir::new();
     let other = scratch.join("elsewhere/checkout");
     fs::create_dir_all(&other)?;
-    for part in ["deploy", "LICENSE", "CHANGELOG.md", "Cargo.toml"] {
+    for part in RELEASE_INPUTS {
         output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&other))?;
     }
     // Make the second checkout readable only by its owner. That must not affect the artifacts.
@@ -192,6 +203,10 @@ cp "$root/etc/weft/password" "$1/key"
 echo "agent $(inside readlink -f /usr/bin/agent)"
 inside test -x /usr/lib/weft/weft
 inside test -x /usr/lib/weft/weft-driver
+# A minimal system may tell dpkg not to unpack documentation.
+for file in man/man8/weft-agent.8.gz man/man8/weft-driver.8.gz doc/weft/docs/conditions.md; do
+    inside dpkg --listfiles weft | grep -x "/usr/share/$file" >/dev/null
+done
 inside test /usr/lib/netavark/weft -ef /usr/lib/weft/weft
 # An upgrade leaves the key, and settings that were changed.
 echo MTU=1400 >>"$root/etc/default/weft"
@@ -304,8 +319,7 @@ if error: sys.exit(repr(error))
 fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     const NEXT_VERSION: &str = "9.8.7-rc.1";
     let scratch = TempDir::new();
-    for part in ["deploy", "docs", "examples", "README.md", "Cargo.toml", "LICENSE", "CHANGELOG.md"]
-    {
+    for part in RELEASE_INPUTS {
         output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
     }
     // Undo what `make push` may have done in this checkout.
@@ -369,7 +383,7 @@ printf 'sha256:%064d' "$(wc -l <pushed)" >"$4"
 
     fn new() -> Result<Self> {
         let scratch = TempDir::new();
-        for part in ["deploy", "Cargo.toml", "LICENSE", "CHANGELOG.md"] {
+        for part in RELEASE_INPUTS {
             output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
         }
         stub_scripts::install(&scratch, "skopeo", Self::SKOPEO)?;
