@@ -1,72 +1,25 @@
-# Every target installs what it needs, without prompting.
-#   make demo                     run a sample shop on this machine, with a map in the browser, until Ctrl-C
-#   make lab [ARGS="--nodes 5"]   run a cluster on this machine until Ctrl-C
-#   make programs                 build the agent and the CNI plugin, in target/programs
-#   make build                    the same, plus the Docker driver, the kubectl plugin and the tools for tests
-#   make test                     run all tests, including those with real packets (root or sudo);
-#                                 ARGS="faults:: chaos::" selects tests by name
-#   make smoke                    send real packets through every feature, on the lab's build
-#   make test-quick ARGS=policy::   run system tests on an unoptimized, incremental build
-#   make stress [ARGS=policy::]   provoke flaky system tests with new seeds, few ephemeral ports and CPU
-#                                 load; options: ROUNDS, PORTS, LOAD, THREADS
-#   make test-engines             all tests with Docker, podman and Nomad, on Docker 20.10, 26 and the
-#                                 newest version; DOCKER=trixie: only on that Debian suite's version
-#   make e2e [SHORT=1]            test the manifest on Kubernetes 1.34 (root or sudo); SHORT: a brief run;
-#                                 JOBS=2: two tests at a time, with nextest
-#   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
-#                                 DIR; PROXY=iptables: kube-proxy's mode; FAMILY=4 or 6: single stack
-#   make e2e-upgrade [FROM=v0.1.0]   upgrade, roll back and remove weft on Kubernetes, with all features
-#   make release-check [ARGS="upgrade msrv"]   run the checks that are too slow for .ci/run; takes hours
-#   make bench                    run bench-attach, then bench-datapath
-#   make bench-attach             CNI ADD and DEL latency, compared with the bare kernel operations
-#                                 and the reference plugins
-#   make bench-datapath           pod and Service traffic, compared with other ways to connect two nodes
-#   make bench-apps               Redis, PostgreSQL and nginx behind Services, compared with plain routes
-#   make bench-detach             CNI DEL of a pod that has had traffic, with and without an API server
-#   make bench-check [RENEW=1]    check for performance regressions against the baseline
-#   make bench-compare FROM=v0.1.0   CNI ADD and pod-to-pod traffic, compared with that version
-#   make bench-memory             memory and idle CPU time of the image's agent, with an API server and pods
-#   make bench-ui                 overhead of the web UI and of listing flows
-#   make bench-load-balancer      the load balancer with 1,000 addresses, and the cost of its forwarding modes
-#   make bench-multicast          multicast, compared with a bridge that floods over VXLAN
-#   make bench-docker             Docker containers on weft, compared with Swarm's overlay; DOCKER as above
-#   make bench-names              how fast container names spread, and their cost up to 10,000 names
-#   make bench-policy             overhead of 10,000 network policies over 10,000 pods
-#   make bench-services [ARGS=scaling]   the service proxy, compared with kube-proxy and at scale
-#   make bench-scale [ARGS="mesh --nodes 10,100"]   scale to 5,000 nodes; results in docs/reference/scale/
-#   make bench-scale ARGS=plots   redraw the plots from the stored results
-#   make fuzz TARGET=wire SECONDS=60   coverage-guided fuzzing; TARGET=all runs every target
-#   make sim [SECONDS=180]        simulate clusters with fault injection; options: SEEDS, NODES, SEED,
-#                                 SCHEDULE; LONG=1: use a build optimized for speed
-#   make soak [SECONDS=3600]      random changes and faults on real agents, compared with a model;
-#                                 SEED=17 replays one run
-#   make sim-mutants              check that the simulator detects deliberately injected bugs
-#   make test-encryption          WireGuard tests, on Debian's kernel in a VM
-#   make test-kernels             eBPF and data plane tests on Linux 5.10 and 6.1, in a VM
-#   make test-host-vm             the Debian package and Docker with udev, AppArmor and cgroup v2, in a VM
-#   make test-cards               fast path tests on emulated NICs, with their real drivers
-#   make test-arm64               run the arm64 binaries on an emulated Raspberry Pi CPU
-#   make test-upgrade [FROM=v0.1.0]   run the previous version alongside this one; FROM: a revision or
-#                                 a directory
-#   make image [ARCH=arm64]       build the container image, in target/image; ARCH="amd64 arm64": a
-#                                 multi-arch image
-#   make push IMAGE=registry.example.com/weft   build the image, push it, and set it in the
-#                                 manifests; ARCH as above; ARGS: options for `skopeo copy`
-#   make release [IMAGE=ghcr.io/OWNER/weft]   build all release artifacts (image, manifest, chart,
-#                                 packages), in target/release-VERSION
-#   make version NEW=0.2.0        set the version everywhere it appears
-#   make bpf                      format the eBPF programs' C, and rebuild the committed object
-#   make bpf-check                check that the object matches the C, and lint the C; changes nothing
-#   make reference                regenerate the reference of variables, commands and metrics in docs/
-#   make fmt                      format the code
-#   make scripts                  run shellcheck, zizmor (GitHub workflows), and the web UI's format,
-#                                 lint and type checks
-#   make pictures                 take the screenshots of the README and the manual, in a browser against labs
-#   make upgrade-fixture FROM=v0.1.0   record that version's state files for later upgrade tests; run
-#                                 it for every release
-#   make clean-lab                remove labs that were kept, or left behind by a crash
-#   make verify                   check formatting, lints and licenses; changes nothing
-#   make advisories               check dependencies against the RustSec advisory database
+## Every target installs what it needs, without prompting. CONTRIBUTING.md has all options.
+##
+## make demo                   run a sample shop on this machine, with a map in the browser
+## make lab [ARGS=--help]      run a cluster on this machine; `make clean-lab` removes leftovers
+## make build                  build all binaries, in target/programs
+##
+## make smoke                  run the unit tests, and send real packets through every feature
+## make test [ARGS=policy::]   run all tests that need no VM and no Kubernetes, or those named
+## make test SUITE=e2e         run another suite; `make suites` lists them
+## make test-quick ARGS=…      run system tests on an incremental build, while you edit
+## make bench [NAME=check]     run a benchmark of docs/reference/performance.md
+## make fuzz [TARGET=wire]     run coverage-guided fuzzing
+##
+## make fmt, make verify       format the code; check its format, lints and licenses
+## make bpf, make reference    regenerate the eBPF objects; the reference and the man pages
+## make book                   build the manual, in target/book
+##
+## make image [ARCH=arm64]     build the container image, in target/image
+## make push IMAGE=REGISTRY/weft   also push it, and set it in the manifests
+## make version NEW=0.3.0      set the version everywhere
+## make release-check          run every suite; takes many hours, and resumes where it stopped
+## make release                build all release files, in target/release-VERSION
 SHELL := bash
 ARGS ?=
 # After `su` or under cron, root's PATH lacks sbin, and the tests run `nft` and `sysctl`.
@@ -75,12 +28,13 @@ TRIPLE := $(shell rustc --print host-tuple 2>/dev/null)
 # The binaries, with the plugin linked as it is shipped. Cargo's output directory is not used,
 # because every `cargo test` puts a plugin there that starts more slowly (cni-shim/build.sh).
 BIN := target/programs
-export WEFT_BIN_DIR := $(CURDIR)/$(BIN)
+export WEFT_BIN_DIR := $(CURDIR)/$(if $(filter bench-memory,$(SUITE)),target/$(TRIPLE)/dist,$(BIN))
 # The lab reuses the release build if there is one. Otherwise it gets an unoptimized build, which
 # takes half the time.
 LAB := $(if $(wildcard target/$(TRIPLE)/release/agent),programs,lab-programs)
 export WEFT_CACHE ?= $(HOME)/.cache/weft
 export WEFT_DOCKER ?= $(firstword $(DOCKER))
+export WEFT_COMMIT := $(or $(WEFT_COMMIT),$(shell bash deploy/release/commit))
 # Everything that tests run has overflow checks. Images and benchmarks are built without them.
 export CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS ?= true
 image push release: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := false
@@ -91,6 +45,12 @@ export RUSTC_WRAPPER ?= $(CURDIR)/.cargo/rustc-wrapper
 bench-%: RUSTC_WRAPPER :=
 # All targets use the same cargo options, so that nothing is built twice.
 CARGO_TEST := cargo test --release --locked --workspace
+# The arguments that select the tests of SUITE, for the `run-` targets of tests/suites.
+SELECTION = $$(bash tests/suite arguments $(SUITE) $(E2E) $(ARGS))
+HAS_NEXTEST = $(shell cargo nextest --version 2>/dev/null)
+# $(call RUN_TESTS,CARGO OPTIONS) is followed by the arguments for the test executables.
+RUN_TESTS = $(if $(HAS_NEXTEST),cargo nextest run --locked --workspace $(subst --profile,--cargo-profile,$1) --,\
+    bash tests/run.sh 'cargo test --locked --workspace $1')
 
 # Binaries that change network state run as root. The build runs as the invoking user.
 ifeq ($(shell id -u),0)
@@ -100,9 +60,7 @@ SUDO := sudo -E
 export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
-.PHONY: programs build lab demo lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: e2e-upgrade soak pictures bench-compare bench-ui bench-load-balancer bench-memory bench-multicast bench-names release-check test-kernels test-quick smoke build-tests bpf bpf-check
-.PHONY: engines test-engines test-host-vm
+.PHONY: programs build lab demo test suites bench book image release version scripts fuzz kubernetes engines
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -121,6 +79,9 @@ programs lab-programs:
 build: programs
 	cargo build --release --locked --workspace --bins
 	@cd target/$(TRIPLE)/release && ln -f agent bench e2e-server kubectl-weft weft-driver weft-image $(CURDIR)/$(BIN)
+
+help:
+	@sed -n 's/^## \?//p' Makefile
 
 build-tests: build
 	$(CARGO_TEST) --no-run
@@ -141,20 +102,42 @@ engines:
 ENGINES_IF_NEEDED := $(if $(findstring docker,$(or $(ARGS),docker)),\
     ! bash tests/engines/install --check 2>/dev/null || bash tests/engines/install,:)
 
-# Test filters go after the `--`, because cargo accepts only one before it.
-# The seeds are fixed, so that a commit's result does not depend on chance. `make stress` varies them.
-test: export WEFT_SEED ?= 1
-test: export FUZZ_SEED ?= $(WEFT_SEED)
-test: export PROPTEST_RNG_SEED ?= $(WEFT_SEED)
 test:
+	+@$(if $(filter bench-%,$(SUITE)),$(MAKE) --no-print-directory,bash tests/suite run) $(or $(SUITE),default)
+
+suites:
+	@bash tests/suite list suite
+	@bash tests/suite list tool
+
+check-suites:
+	@bash tests/suite check $(CARGO_TEST) --quiet --tests --
+
+# Short names for `make test SUITE=…`.
+smoke stress sim soak e2e-upgrade pictures reference upgrade-fixture \
+bench-components bench-load-balancer bench-memory bench-multicast bench-names bench-ui:
+	+@bash tests/suite run $@
+test-%:
+	+@bash tests/suite run $*
+e2e:
+	+@SHORT="$(SHORT)" bash tests/suite run e2e$(if $(filter 1.20,$(KUBERNETES)),-oldest)
+
+test-setup:
 	@bash tests/setup.sh test
+	@$(MAKE) --no-print-directory build $(NEEDS)
+
+# The seeds are fixed, so that a commit's result does not depend on chance. `make stress` varies them.
+run-tests run-smoke: export WEFT_SEED ?= 1
+run-tests run-smoke: export FUZZ_SEED ?= $(WEFT_SEED)
+run-tests run-smoke: export PROPTEST_RNG_SEED ?= $(WEFT_SEED)
+run-tests: test-setup
 	@$(ENGINES_IF_NEEDED)
-	@$(MAKE) --no-print-directory build
-	@skip=$$(bash tests/unsupported) && if cargo nextest --version >/dev/null 2>&1; then \
-	    set -x; cargo nextest run --release --locked --workspace -- $(ARGS) $$skip; \
-	else \
-	    set -x; bash tests/run.sh '$(CARGO_TEST)' $(ARGS) $$skip; \
-	fi
+	@skip=$$(bash tests/unsupported) && $(call RUN_TESTS,--release) $(SELECTION) $$skip
+
+run-with-new-seed:
+	@WEFT_SEED=$$SRANDOM $(MAKE) --no-print-directory run-tests
+
+run-serially: test-setup
+	$(CARGO_TEST) --tests -- $(SELECTION) --nocapture --test-threads 1
 
 # Builds only what the system tests run. The benchmarks and unit tests would be rebuilt after almost
 # every edit.
@@ -171,99 +154,51 @@ test-quick:
 	@skip=$$(bash tests/unsupported) && \
 	    bash tests/run.sh 'cargo test $(QUICK) --test system' $(ARGS) $$skip
 
-# Includes the tests that are too slow for `make test`. A failure on one version does not stop the others.
-test-engines: SUITES := $(or $(DOCKER),bookworm trixie sid)
-test-engines:
-	@bash tests/setup.sh test
+# A failure on one version does not stop the others.
+run-engines: SUITES := $(or $(DOCKER),bookworm trixie sid)
+run-engines: test-setup
 	@bash tests/engines/install $(SUITES)
-	@$(MAKE) --no-print-directory build
 	@failed=; for suite in $(SUITES); do echo "== Docker from $$suite"; \
-	    WEFT_DOCKER=$$suite bash tests/run.sh '$(CARGO_TEST) --test system' \
-	        $(or $(ARGS),docker::) --include-ignored --skip in_a_vm || failed+=" $$suite"; \
+	    WEFT_DOCKER=$$suite bash tests/run.sh '$(CARGO_TEST) --test system' $(SELECTION) || failed+=" $$suite"; \
 	done; [ -z "$$failed" ] || { echo "failed with Docker from$$failed" >&2; exit 1; }
 
-.PHONY: stress
-stress:
-	@bash tests/setup.sh test
+run-stress: test-setup
 	@$(ENGINES_IF_NEEDED)
-	@$(MAKE) --no-print-directory build-tests
-	@skip=$$(bash tests/unsupported) && bash tests/stress $(CARGO_TEST) --test system -- $(ARGS) $$skip
+	$(CARGO_TEST) --test system --no-run
+	@skip=$$(bash tests/unsupported) && bash tests/stress $(CARGO_TEST) --test system -- $(SELECTION) $$skip
 
-.PHONY: reference
-reference:
-	@WEFT_WRITE_REFERENCE=1 $(MAKE) --no-print-directory test-quick ARGS=reference::
-
-SMOKE := lab::three_nodes_six_pods dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
-    egress::only_listed_destinations fast_path::both_families first_packet::tcp::one_port \
-    policy::every_field_and_every_pair service_proxy::frontends::every_client \
-    load_balancer::forwarding::every_client load_balancer::egress::only_selected_pods \
-    load_balancer::bgp::connections_survive_when_bird multicast::delivery::every_size \
-    flow_history::the_dialed_address takeover::flannel_pods_migrate \
-    ipv6_only::a_host_port detours::no_packet_is_relayed_twice diagnose::test::passes_on_a_healthy_cluster
-smoke: export WEFT_BIN_DIR := $(CURDIR)/target/$(LAB)
-smoke: PROFILE := $(if $(filter programs,$(LAB)),release,lab)
-smoke:
+# Reuses the build of `make demo`.
+run-smoke: export WEFT_BIN_DIR := $(CURDIR)/target/$(LAB)
+run-smoke: PROFILE := $(if $(filter programs,$(LAB)),release,lab)
+run-smoke:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory $(LAB)
 	@skip=$$(bash tests/unsupported) && \
-	    bash tests/run.sh 'cargo test --profile $(PROFILE) --locked --workspace --test system' $(SMOKE) $$skip
+	    $(call RUN_TESTS,--profile $(PROFILE) --lib) $$skip && \
+	    $(call RUN_TESTS,--profile $(PROFILE) --test system) $(SELECTION) $$skip
 
-test-encryption: IN_VM := encryption:: nat::with_encryption addresses_move_with_encryption groups_work_with_encryption
-test-host-vm: IN_VM := docker::host_daemons::in_a_vm
-test-host-vm: export VM_MEMORY ?= 4G
-test-host-vm: engines
-test-cards: IN_VM := fast_path::cards
-test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
-test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
-# One or two tests for each kernel interface that weft uses: a test takes 30 to 90 s under
-# emulation.
-test-kernels: IN_VM := _program:: debug_info:: loading:: \
-    dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
-    flow_history::check_and_audit multicast::isolation::policy multicast::delivery::every_size \
-    policy::truth_table_of_both_families takeover_undo::an_undo_restores \
-    fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
-    fast_path::nat::a_port fast_path::nat::a_forged fast_path::nat::without_an_agent \
-    fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
-    fast_path::tracking::an_idle_connection service_proxy::frontends::every_client \
-    service_proxy::frontends::unserved service_proxy::frontends::source_ranges \
-    service_proxy::endpoints::session_affinity_spans first_packet::faults::connections_work \
-    first_packet::tcp::one_port first_packet::tcp::conntrack_follows \
-    load_balancer::modes::addresses_move_with_the_default load_balancer::forwarding::large_datagrams \
-    return_path::large_datagrams return_path::pods_with_an_egress_ip return_path::a_pod_with_its_default \
-    networks::isolation::a_path_for networks::isolation::containers_take \
-    networks::isolation::networks_are_isolated_from
 # Loading these on demand would use up the startup timeout of the first test's agents.
-test-encryption test-host-vm test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf \
+run-in-vm: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf \
     nf_conntrack_netlink nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq \
     nft_nat nft_numgen nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 \
-    nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6
-# A host cannot load modules by name, as dockerd would.
-test-host-vm: export VM_MODULES += br_netfilter
-test-kernels: TEST_BINARIES := programs system
-test-kernels: IGNORED :=
-test-kernels: SUITES := bullseye bookworm
-TEST_BINARIES := system
-IGNORED := --ignored
-# These run in a VM because the host kernel may lack WireGuard. ARGS filters tests by name, for
-# example ARGS=in_the_clear.
-test-encryption test-cards test-host-vm test-kernels:
-	@bash tests/setup.sh test
+    nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6 $(MODULES)
+run-in-vm: TEST_BINARIES ?= system
+run-in-vm: test-setup
 	@bash tests/setup.sh vm
-	@$(MAKE) --no-print-directory build
 	@programs=$$($(CARGO_TEST) $(TEST_BINARIES:%=--test %) --no-run \
 	        --message-format=json-render-diagnostics | \
 	        sed -n '/"kind":\["test"\]/s/.*"executable":"\([^"]*\)".*/\1/p') && \
 	    [ -n "$$programs" ] && for suite in $(or $(SUITES),""); do for program in $$programs; do \
 	        VM_SUITE=$$suite bash tests/vm/run.sh bash -xc '"$$@" $$(bash tests/unsupported)' - \
-	            "$$program" $(or $(ARGS),$(IN_VM)) $(IGNORED) --nocapture --test-threads 1 || exit; \
+	            "$$program" $(SELECTION) --nocapture --test-threads 1 || exit; \
 	    done; done
 
 # ARGS: options of `agent lab`.
-test-arm64: ARM64 := target/aarch64-unknown-linux-gnu/release
-test-arm64: export CARGO_BUILD_TARGET := aarch64-unknown-linux-gnu
-test-arm64: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER := aarch64-linux-gnu-gcc
-test-arm64: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_MUSL_LINKER := aarch64-linux-gnu-gcc
-test-arm64:
+run-arm64: ARM64 := target/aarch64-unknown-linux-gnu/release
+run-arm64: export CARGO_BUILD_TARGET := aarch64-unknown-linux-gnu
+run-arm64: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER := aarch64-linux-gnu-gcc
+run-arm64: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_MUSL_LINKER := aarch64-linux-gnu-gcc
+run-arm64:
 	@bash tests/setup.sh aarch64
 	@bash tests/setup.sh vm-arm64
 	@rustup target add $(CARGO_BUILD_TARGET) >/dev/null 2>&1 || :
@@ -272,77 +207,47 @@ test-arm64:
 	VM_ARCH=arm64 bash tests/vm/run.sh bash tests/vm/lab.sh $(ARM64) $(ARGS)
 
 # The previous version's binaries are built once and cached in WEFT_CACHE.
-test-upgrade: engines
-	@bash tests/setup.sh test
-	@$(MAKE) --no-print-directory build
-	@previous=$$(bash tests/upgrade/previous $(FROM)) && set -x && WEFT_PREVIOUS_BIN_DIR=$$previous \
-	    $(CARGO_TEST) --test system -- \
-	    upgrade:: --include-ignored --nocapture --test-threads 1 $(ARGS) \
-	    $$($$previous/agent --help | grep -q import-metallb || echo --skip upgrade::load_balancer) \
-	    --skip upgrade::$$([ -x $$previous/weft-driver ] && echo networks || echo containers)::
-
-# Records a version's state files for tests/tests/system/upgrade_state.rs. Run it for every release.
-upgrade-fixture: engines
-	@bash tests/setup.sh test
-	@$(MAKE) --no-print-directory build
-	@previous=$$(bash tests/upgrade/previous $(FROM)) && set -x && WEFT_PREVIOUS_BIN_DIR=$$previous \
-	    WEFT_FIXTURE=$(or $(NAME),$(FROM),baseline) $(CARGO_TEST) --test system -- \
-	    --ignored --exact --nocapture upgrade_state::record
-
-pictures: TESTS := ui::pictures
-bench-ui: TESTS := ui::costs ui::live ui::large ui::flows::fifty flow_history::costs ui::workloads::five_hundred
-bench-load-balancer: TESTS := load_balancer::scale load_balancer::cpu_time
-bench-multicast: TESTS := multicast::benchmark
-bench-names: TESTS := names::benchmark
-bench-memory: TESTS := footprint::memory
-pictures bench-ui bench-load-balancer bench-memory bench-multicast bench-names:
-	@bash tests/setup.sh test
-	@$(MAKE) --no-print-directory build
-	$(if $(filter bench-memory,$@),@IMAGE_PROFILE=dist $(MAKE) --no-print-directory image)
-	$(CARGO_TEST) --test system -- $(TESTS) --include-ignored --nocapture --test-threads 1
+run-upgrade: export WEFT_FIXTURE = $(or $(NAME),$(FROM),baseline)
+run-upgrade: engines test-setup
+	@previous=$$(bash tests/upgrade/previous $(FROM)) && WEFT_PREVIOUS_BIN_DIR=$$previous \
+	    $(CARGO_TEST) --test system -- $(SELECTION) $$(bash tests/unsupported $$previous) --nocapture --test-threads 1
 
 # Without SEEDS, runs as many seeds as fit in SECONDS. A failure prints the command to replay it.
 # LONG=1 adds minutes to the build, which pays off in a run of several hours.
-sim:
+run-sim:
 	@bash tests/setup.sh build
 	@SIM_SEEDS="$(SEEDS)" SIM_NODES="$(NODES)" SIM_SEED="$(SEED)" SIM_SCHEDULE="$(SCHEDULE)" \
 	    SIM_SECONDS="$(or $(SECONDS),$(if $(SEEDS),,$(or $(SIM_SECONDS),180)))" \
 	    $(if $(LONG),cargo test --profile sim --locked -p weft-sim,$(CARGO_TEST)) \
-	    --lib -- --ignored --exact --nocapture tests::sim
+	    --lib -- $(SELECTION) --exact --nocapture
 
-soak:
-	@bash tests/setup.sh test
-	@$(MAKE) --no-print-directory build
+run-soak: test-setup
 	SOAK_SEED="$(SEED)" SOAK_SECONDS="$(SECONDS)" $(CARGO_TEST) --test system -- \
-	    --ignored --nocapture --test-threads 3 soak::a_long_run
+	    $(SELECTION) --nocapture --test-threads 3
 
 sim-mutants:
 	@bash tests/setup.sh build
 	bash tests/mutants/run.sh $(ARGS)
 
 # Kubernetes is installed once, into WEFT_CACHE. With KUBERNETES=DIR, only binaries missing from DIR
-# are installed. E2E=e2e_harness only checks that Kubernetes itself works on this machine, with the
-# reference CNI plugins.
-e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),$(abspath $(KUBERNETES)))
-e2e: export WEFT_E2E_PROXY = $(PROXY)
-e2e: export WEFT_E2E_FAMILY = $(FAMILY)
-# The tests with kubeadm, Helm, CronJobs or kube-proxy's nftables mode need a current Kubernetes.
-e2e: E2E ?= e2e --skip e2e::lifecycle $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip e2e::full_stack --skip e2e::helm --skip e2e::preflight --skip e2e::service_proxy --skip e2e::dead_node --skip e2e::fixed_addresses --skip e2e::tenant --skip least_privilege --skip domain_names --skip multicast --skip k3s)
-e2e: ONE_BY_ONE = $(CARGO_TEST) --test system -- --ignored --nocapture --test-threads 1
-e2e: IN_PARALLEL = cargo nextest run --release --locked --workspace --test system \
-    --profile e2e --test-threads $(JOBS) --run-ignored only --
-e2e:
-	$(if $(JOBS),@cargo nextest --version >/dev/null)
+# are installed.
+run-e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),$(abspath $(KUBERNETES)))
+run-e2e: export WEFT_E2E_PROXY = $(PROXY)
+run-e2e: export WEFT_E2E_FAMILY = $(FAMILY)
+run-e2e: ONE_BY_ONE = $(CARGO_TEST) --test system -- --nocapture --test-threads 1
+run-e2e: IN_PARALLEL = cargo nextest run --release --locked --workspace --test system \
+    --profile e2e --test-threads $(JOBS) --
+run-e2e:
 	@bash tests/kubernetes/check "$(KUBERNETES)" "$(PROXY)" "$(FAMILY)"
 	@bash tests/kubernetes/build
 	@$(MAKE) --no-print-directory build
 	$(BIN)/weft-image --bin-dir $(BIN) --out-dir target/image-e2e
 	WEFT_IMAGE=$(CURDIR)/target/image-e2e/weft-docker.tar WEFT_E2E_SHORT=$(SHORT) \
-	    $(if $(JOBS),$(IN_PARALLEL),$(ONE_BY_ONE)) $(E2E) $(ARGS)
+	    $(if $(and $(JOBS),$(HAS_NEXTEST)),$(IN_PARALLEL),$(ONE_BY_ONE)) $(SELECTION)
 
-e2e-upgrade:
+run-e2e-upgrade:
 	@previous=$$(bash tests/upgrade/previous $(FROM)) && \
-	    WEFT_PREVIOUS_BIN_DIR=$$previous $(MAKE) --no-print-directory e2e E2E=e2e::lifecycle
+	    WEFT_PREVIOUS_BIN_DIR=$$previous $(MAKE) --no-print-directory run-e2e
 
 # Installs what `e2e` needs.
 kubernetes:
@@ -350,37 +255,39 @@ kubernetes:
 
 # Sequential even with -j, because concurrent benchmarks would distort each other's results.
 bench:
-	@$(MAKE) --no-print-directory bench-attach
-	@$(MAKE) --no-print-directory bench-datapath
+	@$(MAKE) --no-print-directory -j1 $(addprefix bench-,$(if $(filter command,$(origin NAME)),$(NAME),attach datapath))
 
 # The build profile affects attach latency and the agent's memory use, so these benchmarks measure
 # the binaries as shipped in a release. Some parts of `scale` run no agents.
 WITHOUT_AGENTS := $(filter mesh kernel quic plots,$(ARGS))
-AS_SHIPPED := attach check memory $(if $(WITHOUT_AGENTS),$(if $(filter agents living,$(ARGS)),scale),scale)
+AS_SHIPPED := attach $(if $(WITHOUT_AGENTS),$(if $(filter agents living,$(ARGS)),scale),scale)
 $(AS_SHIPPED:%=bench-%): export WEFT_BIN_DIR := $(CURDIR)/target/$(TRIPLE)/dist
 
 # Both versions are built by the same script, so that only their sources differ.
 # They share the cache of the upgrade tests, whose binaries have overflow checks.
-bench-compare: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := true
-bench-compare:
-	@bash tests/setup.sh test
-	@$(MAKE) --no-print-directory build
+bench-check bench-compare: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := true
+bench-compare: test-setup
 	@previous=$$(bash tests/upgrade/previous $(FROM)) && \
 	    current=$$(bash tests/upgrade/previous $(or $(TO),HEAD)) && set -x && \
 	    $(SUDO) env WEFT_PREVIOUS_BIN_DIR=$$previous WEFT_BIN_DIR=$$current $(BIN)/bench compare
+
+# Cargo's own output directory has the plugin as tests/upgrade/previous links it.
+bench-check: build
+	@bash tests/setup.sh bench
+	@previous=$$(bash tests/upgrade/previous $(FROM)) && \
+	    $(SUDO) env WEFT_PREVIOUS_BIN_DIR=$$previous WEFT_BIN_DIR=$(CURDIR)/target/$(TRIPLE)/release \
+	    ROUNDS="$(or $(ROUNDS),9)" RENEW="$(RENEW)" $(BIN)/bench check
 
 bench-services: kubernetes
 bench-docker: engines
 
 bench-%:
-	@bash tests/setup.sh $(if $(filter check,$*),bench,test)
+	@bash tests/setup.sh test
 	$(if $(filter apps,$*),@bash tests/setup.sh apps)
 	@$(MAKE) --no-print-directory build
 	$(if $(filter $(AS_SHIPPED),$*),@IMAGE_PROFILE=dist $(MAKE) --no-print-directory image)
-	$(if $(filter check,$*),$(SUDO) $(BIN)/bench attach)
-	$(if $(filter check,$*),$(SUDO) env ROUNDS="$(or $(ROUNDS),9)" $(BIN)/bench datapath setups paths)
 	$(if $(filter policy,$*),$(BIN)/bench compile)
-	$(SUDO) env RENEW="$(RENEW)" $(BIN)/bench $(patsubst policy,packets,$*) $(ARGS)
+	$(SUDO) $(if $(filter apps,$*),bash tests/with-packages apps) $(BIN)/bench $(patsubst policy,packets,$*) $(ARGS)
 
 # SECONDS is a special variable in bash, so the duration is passed as an argument, not through the
 # environment.
@@ -393,7 +300,6 @@ image:
 	@bash tests/setup.sh build
 	@bash deploy/image/build.sh $(ARCH)
 
-.PHONY: push
 push:
 	@IMAGE="$(IMAGE)" bash deploy/image/push.sh --check
 	@bash tests/setup.sh push
@@ -414,6 +320,10 @@ bpf bpf-check:
 	@bash tests/setup.sh bpf
 	bash crates/bpf/c/build.sh $(if $(filter bpf-check,$@),--check)
 
+book:
+	@bash tests/setup.sh release
+	@bash docs/book/build
+
 fmt:
 	cargo fmt --all
 	bash crates/api/page/check fmt
@@ -425,11 +335,14 @@ lint:
 deny:
 	cargo deny --locked check licenses bans sources
 
-# Lints the shell scripts, the GitHub workflows and the web UI.
+# Lints the shell scripts, the GitHub workflows, the book's scripts and the web UI.
 scripts:
 	@bash tests/setup.sh scripts
 	shellcheck --severity=warning $$(git ls-files | xargs grep -lE '^#!.*[ /](ba)?sh$$')
 	bash tests/pypi zizmor==1.32.0 zizmor --offline --quiet .github/workflows
+	bash tests/pypi ruff==0.17.8 ruff check --no-cache docs/book
+	bash tests/pypi ruff==0.17.8 ruff format --no-cache --check docs/book
+	bash tests/pypi mypy==2.5.0 mypy --strict --cache-dir target/mypy docs/book
 	bash crates/api/page/check
 
 # Not part of `verify`: a newly published advisory can fail it without any change to the code.

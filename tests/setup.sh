@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
 # Installs the missing packages (Debian, Ubuntu) that the lab and the tests need.
 # Never prompts, and does nothing if no package is missing.
+# It enables and starts no service: daemons are only unpacked, for tests/with-packages.
 # usage: setup.sh build|lab|test|apps|bench|bpf|fuzz|push|release|scripts|vm|vm-arm64
 #        setup.sh aarch64|x86_64   to cross-compile for that architecture
+#        setup.sh packages NAME…   installs these packages
 set -euo pipefail
 purpose=${1:-test}
 
 missing=()
+[ "$purpose" != packages ] || missing=("${@:2}")
 need() { # PACKAGE COMMAND...
     local package=$1 command
     shift
@@ -46,12 +49,6 @@ if [ "$purpose" = test ] || [ "$purpose" = bench ]; then
     [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
 fi
 [ "$purpose" != bench ] || need valgrind valgrind
-if [ "$purpose" = apps ]; then
-    need redis-server redis-server redis-benchmark
-    need nginx-light nginx
-    need wrk wrk
-    compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
-fi
 if [ "$purpose" = bpf ]; then
     need clang-19 clang-19
     need clang-format-19 clang-format-19
@@ -66,6 +63,7 @@ if [ "$purpose" = test ] || [ "$purpose" = scripts ]; then
     need shellcheck shellcheck
 fi
 case $purpose in test | release) need dpkg dpkg-deb ;; esac
+[ "$purpose" != release ] || need python3 python3
 case $purpose in test | release | scripts) need git git ;; esac
 if [ "$purpose" = test ]; then
     need procps sysctl
@@ -74,11 +72,7 @@ if [ "$purpose" = test ]; then
     [ -d /usr/share/fonts/truetype/dejavu ] || missing+=(fonts-dejavu-core)
     need tcpdump tcpdump
     need ethtool ethtool
-    # The routers of the BGP tests.
-    need bird2 bird birdc
-    need frr vtysh
-    # The applications of the multicast tests.
-    need avahi-daemon avahi-daemon
+    # An application of the multicast tests.
     need cyclonedds-tools ddsperf
     # For tests/firewall, which runs firewalld and ufw without installing them.
     need dbus-daemon dbus-daemon
@@ -97,6 +91,8 @@ case $purpose in
 vm)
     need qemu-system-x86 qemu-system-x86_64
     need wireguard-tools wg
+    # For kube-proxy in IPVS mode.
+    need ipset ipset
     ;;
 vm-arm64) need qemu-system-arm qemu-system-aarch64 ;;
 esac
@@ -110,9 +106,14 @@ if [ "$purpose" = test ] || [ "$purpose" = vm ] || [ "$purpose" = vm-arm64 ]; th
     # A static busybox, for the image of the podman tests and for the VM's initramfs.
     dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q ' installed$' || missing+=(busybox-static)
 fi
-firewalls=${WEFT_CACHE:-$HOME/.cache/weft}/firewalls
-lacks_firewalls() { [ "$purpose" = test ] && [ ! -d "$firewalls" ]; }
-[ ${#missing[@]} -gt 0 ] || lacks_firewalls || exit 0
+cache=${WEFT_CACHE:-$HOME/.cache/weft}
+missing_trees=()
+need_tree() { [ -d "$cache/$1" ] || missing_trees+=("$1"); }
+case $purpose in
+test) need_tree firewalls && need_tree daemons ;;
+apps) need_tree apps ;;
+esac
+[ -n "${missing[*]}${missing_trees[*]}" ] || exit 0
 
 if ! command -v apt-get >/dev/null; then
     echo "setup: apt-get not found (not Debian or Ubuntu); install these packages manually: ${missing[*]}" >&2
@@ -128,7 +129,12 @@ if [ "$(id -u)" -ne 0 ]; then
 fi
 [ ${#missing[@]} -eq 0 ] || echo "setup: installing ${missing[*]}"
 log=$(mktemp)
-trap 'rm -f "$log"' EXIT
+# Debian enables and starts the services of a new package, such as podman's, unless a preset disables them.
+presets=(/run/systemd/{system,user}-preset/00-weft-setup-$$.preset)
+trap '"${root[@]}" rm -f "$log" "${presets[@]}"' EXIT
+for preset in "${presets[@]}"; do
+    "${root[@]}" install -D -m 644 /dev/stdin "$preset" <<<'disable *'
+done
 # A freshly booted machine often runs unattended upgrades, so wait for the apt lock.
 apt_get() {
     for _ in {1..150}; do
@@ -144,31 +150,32 @@ if ! { apt_get update && apt_get install -y --no-install-recommends "${missing[@
     echo "setup: could not install ${missing[*]}" >&2
     exit 1
 fi
-if lacks_firewalls; then
-    mkdir -p "${firewalls%/*}"
-    new=$(mktemp -d "$firewalls.XXXXXX")
-    (cd "$new" && apt-get -q -o Acquire::Retries=5 download firewalld ufw) >>"$log" 2>&1 || {
+
+# Prints the packages, and those of their dependencies that this machine lacks.
+with_dependencies() { # PACKAGE...
+    LC_ALL=C apt-get --simulate --reinstall --no-install-recommends install "$@" | awk '$1 == "Inst" { print $2 }'
+}
+
+for tree in "${missing_trees[@]}"; do
+    case $tree in
+    # Their dependencies include polkit, without which firewalld is simpler to run.
+    firewalls) packages="firewalld ufw" ;;
+    daemons) packages=$(with_dependencies bird2 frr avahi-daemon) ;;
+    apps) packages=$(with_dependencies redis-server nginx wrk postgresql) ;;
+    esac
+    mkdir -p "$cache"
+    new=$(mktemp -d "$cache/$tree.XXXXXX")
+    (cd "$new" && xargs apt-get -q -o Acquire::Retries=5 download <<<"$packages") >>"$log" 2>&1 || {
         cat "$log" >&2
-        echo "setup: could not download firewalld and ufw" >&2
+        echo "setup: could not download $packages" >&2
         exit 1
     }
-    # /lib is a link to /usr/lib.
-    mkdir -p "$new/usr/lib"
-    ln -s usr/lib "$new/lib"
+    # These directories are links into /usr.
+    mkdir -p "$new"/usr/{bin,lib,sbin}
+    ln -s -t "$new" usr/{bin,lib,sbin}
     for package in "$new"/*.deb; do
-        dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink -C "$new"
+        dpkg-deb --fsys-tarfile "$package" | tar -xp --keep-directory-symlink -C "$new"
     done
     rm "$new"/*.deb
-    mv -T "$new" "$firewalls"
-fi
-# Debian starts a daemon when it installs one, but the tests run their own instances.
-if [ -d /run/systemd/system ]; then
-    for package in "${missing[@]}"; do
-        case $package in
-        bird2) "${root[@]}" systemctl disable --now bird ;;
-        frr | postgresql | redis-server) "${root[@]}" systemctl disable --now "$package" ;;
-        nginx-light) "${root[@]}" systemctl disable --now nginx ;;
-        avahi-daemon) "${root[@]}" systemctl disable --now avahi-daemon.{socket,service} ;;
-        esac
-    done
-fi
+    mv -T "$new" "$cache/$tree"
+done

@@ -1,6 +1,6 @@
 //! Recorded benchmark results, used to detect performance regressions.
 //!
-//! The baseline stores ratios and instruction counts, because unlike times they are comparable
+//! The baseline stores allocation and instruction counts, because unlike times they are comparable
 //! across machines. A figure counts as a regression only if it is worse by more than its slack.
 
 use std::collections::BTreeMap;

@@ -55,6 +55,13 @@ pub fn previous() -> Result<PathBuf> {
     Ok(directory)
 }
 
+/// Returns the directory in which the setup scripts keep what they download.
+pub fn cache() -> Result<PathBuf> {
+    let in_home = || Some(Path::new(&std::env::var_os("HOME")?).join(".cache/weft"));
+    let configured = std::env::var_os("WEFT_CACHE").map(PathBuf::from);
+    configured.or_else(in_home).context("neither WEFT_CACHE nor HOME is set")
+}
+
 fn find(name: &str) -> Result<PathBuf> {
     if let Some(directory) = std::env::var_os(BIN_DIR_VAR) {
         let path = PathBuf::from(directory).join(name);

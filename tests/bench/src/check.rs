@@ -1,24 +1,24 @@
-//! `make bench-check`: detects regressions against the committed baseline.
+//! `make bench-check`: detects regressions.
 //!
-//! Compares the ratios written by `bench attach` and `bench datapath`, as well as the instruction
-//! counts (from callgrind) and allocation counts of pure hot paths. With `RENEW=1`, the current
-//! results become the new baseline.
+//! The ratios of `bench attach` and `bench datapath` depend on the CPU, so they are compared with those
+//! of the previous version on the same machine. The instruction counts (from callgrind) and allocation
+//! counts of pure hot paths are compared with the committed baseline, which `RENEW=1` replaces.
 
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use weft_tests::baseline::{self, Better, Figure, Figures};
-use weft_tests::ratios;
+use weft_tests::{binaries, ratios};
 
 /// Benchmarks that write ratios.
 const RATIO_BENCHMARKS: [&str; 3] = ["attach", "datapath", "paths"];
+/// The commands that run them.
+const RATIO_COMMANDS: [&[&str]; 2] = [&["attach"], &["datapath", "setups", "paths"]];
 /// Counts do not depend on load and depend only slightly on the compiler version. They do depend on
 /// compiler options, so renew the baseline after changing the release profile.
 const COUNT_SLACK: f64 = 0.05;
-/// A ratio that is not comparable across machines, because the DEL of `portmap` gains little from a
-/// fast CPU. `attach/del_ports_floor` checks the same operation of weft.
-const MACHINE_DEPENDENT_RATIO: &str = "attach/del_ports";
 
 /// Hot paths, each with an iteration count at which its cost outweighs run-to-run variation.
 const HOT_PATHS: [(&str, u64); 4] = [
@@ -55,7 +55,7 @@ fn counts(name: &str, count: u64) -> Result<[f64; 2]> {
 
 fn load_ratios(bench: &str, out: &mut Figures) -> Result<()> {
     let path = ratios::path(bench);
-    let hint = || format!("{}: not found; run make bench-check", path.display());
+    let hint = || format!("{}: missing or invalid", path.display());
     let json: Value = serde_json::from_str(&std::fs::read_to_string(&path).with_context(hint)?)?;
     for ratio in json["ratios"].as_array().with_context(hint)? {
         let name = ratio["name"].as_str().context("a ratio has no name")?;
@@ -64,15 +64,26 @@ fn load_ratios(bench: &str, out: &mut Figures) -> Result<()> {
         let slack = ratio["slack"].as_f64().with_context(hint)?;
         out.insert(format!("{bench}/{name}"), Figure { value, better, slack });
     }
-    out.remove(MACHINE_DEPENDENT_RATIO);
     Ok(())
 }
 
-fn measure() -> Result<Figures> {
+/// Runs the benchmarks with the agent and the plugin in `directory`.
+fn measure_ratios(directory: &Path) -> Result<Figures> {
+    println!("== the binaries in {}", directory.display());
+    for arguments in RATIO_COMMANDS {
+        let mut bench = Command::new(std::env::current_exe()?);
+        let status = bench.args(arguments).env("WEFT_BIN_DIR", directory).status()?;
+        ensure!(status.success(), "{bench:?}: {status}");
+    }
     let mut out = Figures::new();
     for bench in RATIO_BENCHMARKS {
         load_ratios(bench, &mut out)?;
     }
+    Ok(out)
+}
+
+fn measure_counts() -> Result<Figures> {
+    let mut out = Figures::new();
     for (name, count) in HOT_PATHS {
         let (few, many) = (counts(name, count)?, counts(name, 3 * count)?);
         for ((what, few), many) in METRICS.into_iter().zip(few).zip(many) {
@@ -85,7 +96,7 @@ fn measure() -> Result<Figures> {
 }
 
 pub(crate) fn run() -> Result<ExitCode> {
-    let now = measure()?;
+    let mut now = measure_counts()?;
     let path = baseline::path();
     if std::env::var("RENEW").is_ok_and(|renew| renew == "1") {
         if let Some(directory) = path.parent() {
@@ -98,7 +109,9 @@ pub(crate) fn run() -> Result<ExitCode> {
     }
     let text = std::fs::read_to_string(&path)
         .with_context(|| format!("{}: create it with make bench-check RENEW=1", path.display()))?;
-    let before = baseline::parse(&text).with_context(|| format!("{}", path.display()))?;
+    let mut before = baseline::parse(&text).with_context(|| format!("{}", path.display()))?;
+    before.extend(measure_ratios(&binaries::previous()?)?);
+    now.extend(measure_ratios(&binaries::directory()?)?);
     let mut names: Vec<&String> = before.keys().chain(now.keys()).collect();
     names.sort();
     names.dedup();
@@ -113,9 +126,8 @@ pub(crate) fn run() -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     println!(
-        "\nworse than the baseline. Ratios depend on the CPU, so first check whether the previous \
-         commit also fails. If the cost is intended, run make bench-check RENEW=1 on an idle machine, \
-         and commit {} with the reason.",
+        "\nworse than before. If a higher count is intended, run make bench-check RENEW=1, and commit {} \
+         with the reason.",
         path.display()
     );
     Ok(ExitCode::FAILURE)

@@ -57,7 +57,7 @@ fn peak_kib() -> u64 {
 }
 
 /// Replays the seeds and the corpus of each target, and then mutations of them.
-/// `tests/release-check` selects this test by name.
+/// `tests/suites` selects this test by name.
 #[test]
 fn what_is_kept_and_mutations_of_it() {
     let seconds: u64 = env_var("FUZZ_SECONDS").unwrap_or(DEFAULT_SECONDS);

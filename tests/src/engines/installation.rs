@@ -3,7 +3,7 @@
 use std::env;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 
 /// A version of Docker, named after the Debian suite that ships it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,9 +39,7 @@ impl Docker {
 
 /// Returns the directory of the engines. Fails if it lacks one of them.
 pub(super) fn locate(docker: Docker) -> Result<PathBuf> {
-    let in_home = || Some(PathBuf::from(env::var_os("HOME")?).join(".cache/weft"));
-    let cache = env::var_os("WEFT_CACHE").map(PathBuf::from).or_else(in_home);
-    let directory = cache.context("neither WEFT_CACHE nor HOME is set")?.join("engines");
+    let directory = crate::binaries::cache()?.join("engines");
     let suite = docker.suite();
     for part in [&format!("docker-{suite}"), "runtime", "aardvark-dns", "daemons", "conda/complete"]
     {

@@ -2,7 +2,7 @@
 //! where `tests/kubernetes/build` installs them.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
@@ -55,11 +55,7 @@ impl Binaries {
     }
 
     fn with(names: &[&'static str], option: &str) -> Result<Self> {
-        let cache = match std::env::var_os("WEFT_CACHE") {
-            Some(cache) => PathBuf::from(cache),
-            None => Path::new(&std::env::var_os("HOME").context("no HOME and no WEFT_CACHE")?)
-                .join(".cache/weft"),
-        };
+        let cache = crate::binaries::cache()?;
         let (version, named) = match std::env::var(CHOICE_VARIABLE).unwrap_or_default().as_str() {
             "" | "1.34" => (DEFAULT_VERSION, None),
             "1.20" => (OLDEST_VERSION, None),

@@ -42,6 +42,8 @@ impl Process {
             .args(argv)
             .env_clear()
             .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+            // For `tests/with-packages`.
+            .env("WEFT_CACHE", crate::binaries::cache()?)
             .envs(env.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)

@@ -41,6 +41,22 @@ fn the_shim_is_small_and_quick() -> Result {
     Ok(())
 }
 
+/// The limit is twice the usual figure. Unlike the RSS, anonymous memory hardly depends on the build profile.
+#[test]
+fn an_agent_with_all_features_and_pods_needs_little_memory() -> Result {
+    const MAX_ANONYMOUS_MIB: f64 = 16.0;
+    // The agents inherit this. Huge pages would round up the heap of each thread.
+    nix::sys::prctl::set_thp_disable(true)?;
+    let lab = start_lab(&binaries::directory()?, &ALL_FEATURES)?;
+    for node in lab.cluster.nodes() {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", node.agent()?.pid()))?;
+        let anonymous = mebibytes(&status, "RssAnon:")?;
+        println!("{anonymous:.1} MiB of anonymous memory");
+        ensure!(anonymous <= MAX_ANONYMOUS_MIB, "{status}");
+    }
+    Ok(())
+}
+
 /// Run this with `make bench-memory`, which uses the image's binary. If `WEFT_PREVIOUS_BIN_DIR` is
 /// set, a cluster of that version is measured during the same window.
 #[test]

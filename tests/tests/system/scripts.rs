@@ -18,6 +18,7 @@ impl MockMachine {
         let own = Self(TempDir::new());
         // The mock of apt-get downloads no packages that `tests/setup.sh` could unpack here.
         fs::create_dir_all(own.0.join(".cache/weft/firewalls"))?;
+        fs::create_dir_all(own.0.join(".cache/weft/daemons"))?;
         let always = [("apt-get", ""), ("sudo", "exec \"$@\""), ("sleep", "")];
         for (tool, body) in always.iter().chain(tools) {
             let log_call = format!("echo \"{tool} $*\" >>'{}'", own.0.join("calls").display());
@@ -47,7 +48,7 @@ impl MockMachine {
     /// Returns the number of logged calls that contain `words`.
     fn calls(&self, words: &str) -> Result<usize> {
         let calls = fs::read_to_string(self.0.join("calls"))?;
-        Ok(calls.lines().filter(|line| line.contains(words)).count())
+        Ok(calls.split_inclusive('\n').filter(|line| line.contains(words)).count())
     }
 }
 
@@ -164,14 +165,16 @@ fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
     let machine = MockMachine::new(&[cargo, micromamba, ("make", "")])?;
     machine.run(".ci/run", &[])?;
     ensure!(machine.calls("conda-forge cargo-deny")? == 1);
-    let checks = ["lint", "scripts", "bpf-check", "deny"];
-    for target in checks.into_iter().chain(["build-tests", "kubernetes", "test", "sim", "e2e"]) {
-        ensure!(machine.calls(&format!("make {target}"))? == 1, "{target}");
+    let checks = ["lint CLIPPY=--release", "scripts", "book", "bpf-check", "deny", "check-suites"];
+    let tests =
+        ["build-tests", "kubernetes", "smoke", "test", "sim SEEDS=150", "test SUITE=e2e-ci"];
+    for target in checks.into_iter().chain(tests) {
+        ensure!(machine.calls(&format!("make {target}\n"))? == 1, "{target}");
         // 124 is the exit status of a timeout.
-        let make = format!("[ \"$1\" != {target} ] || exit 124");
+        let make = format!("[ \"$*\" != '{target}' ] || exit 124");
         let failing = MockMachine::new(&[cargo, micromamba, ("make", &make)])?;
         ensure!(failing.run(".ci/run", &[]).is_err(), "a failure of {target} is ignored");
-        ensure!(failing.calls(&format!("make {target}"))? == 1, "{target} is retried");
+        ensure!(failing.calls(&format!("make {target}\n"))? == 1, "{target} is retried");
     }
     Ok(())
 }
@@ -200,33 +203,75 @@ fn the_stages_that_github_runs_cover_every_step_of_ci() -> Result {
     Ok(())
 }
 
+/// A checkout whose uncommitted changes are the contents of the file `changes`.
+const GIT: (&str, &str) = ("git", "[ $1 != diff ] || cat ~/changes || :");
+
 #[test]
 fn the_release_check_runs_all_checks_and_fails_if_one_fails() -> Result {
     let checks = ["upgrade", "mutants", "release"];
-    let machine = MockMachine::new(&[("make", "")])?;
+    let machine = MockMachine::new(&[GIT, ("make", "")])?;
     machine.run("tests/release-check", &checks)?;
-    for from in ["448c736", "9cd0f8e6", "1c5d3994"] {
-        ensure!(machine.calls(&format!("make test-upgrade FROM={from}"))? == 1, "{from}");
+    for from in ["448c736", "9cd0f8e6", "1c5d3994", "d728ad1c"] {
+        ensure!(machine.calls(&format!("make test SUITE=upgrade FROM={from}"))? == 1, "{from}");
     }
     // The first of the upgrades fails.
-    let machine = MockMachine::new(&[("make", "case $* in *448c736*) exit 2 ;; esac")])?;
+    let machine = MockMachine::new(&[GIT, ("make", "case $* in *448c736*) exit 2 ;; esac")])?;
     ensure!(machine.run("tests/release-check", &checks).is_err(), "a failure is ignored");
     ensure!(machine.calls("make release")? == 1, "the remaining checks did not run");
-    let machine = MockMachine::new(&[("make", ""), ("cargo", "")])?;
+    ensure!(machine.run("tests/release-check", &checks).is_err(), "a failure counts as passed");
+    ensure!(machine.calls("make release")? == 1, "the second run did not resume");
+    fs::write(machine.0.join("changes"), "a fix")?;
+    machine.run("tests/release-check", &["release"])?;
+    ensure!(machine.calls("make release")? == 2, "a result counts for other files");
+    let script = machine.0.join("shortened");
+    fs::write(
+        &script,
+        format!(
+            "MAKEFLAGS=' -- SHORT=1' bash '{}' release",
+            manifest::path("tests/release-check").display()
+        ),
+    )?;
+    machine.run(&script.to_string_lossy(), &[])?;
+    ensure!(machine.calls("make release")? == 3, "a result counts for other options");
+    let machine = MockMachine::new(&[GIT, ("make", ""), ("cargo", "")])?;
     ensure!(machine.run("tests/release-check", &["release", "typo"]).is_err());
-    ensure!(machine.calls("make").is_err(), "a check ran despite an unknown name");
+    ensure!(machine.calls("make")? == 0, "a check ran despite an unknown name");
     Ok(())
 }
 
 #[test]
 fn the_release_checks_arguments_do_not_reach_the_checks() -> Result {
-    let machine = MockMachine::new(&[("make", "[ -z \"$ARGS$MAKEFLAGS\" ]")])?;
+    let machine = MockMachine::new(&[GIT, ("make", "[ -z \"$ARGS$MAKEFLAGS\" ]")])?;
     let script = machine.0.join("as-make-runs-it");
     let release_check = manifest::path("tests/release-check");
     let environment = "ARGS=mutants MAKEFLAGS=' -- ARGS=mutants'";
     fs::write(&script, format!("{environment} bash '{}' mutants", release_check.display()))?;
     machine.run(&script.to_string_lossy(), &[])?;
-    ensure!(machine.calls("make sim-mutants")? == 1);
+    ensure!(machine.calls("make test SUITE=mutants")? == 1);
+    Ok(())
+}
+
+#[test]
+fn a_test_without_a_suite_and_a_filter_without_a_test_are_errors() -> Result {
+    let listing = "printf '%s: test\\n' slow::a slow::b; [ -n \"$2\" ] || echo 'quick::a: test'";
+    let machine = MockMachine::new(&[("tests", listing)])?;
+    let script = machine.0.join("check");
+    let suite = manifest::path("tests/suite");
+    fs::write(&script, format!("WEFT_SUITES=suites bash '{}' check tests", suite.display()))?;
+    for (words, expected) in [
+        ("--ignored slow::", "each of the 3 tests"),
+        ("--include-ignored quick:: slow::", "each of the 3 tests"),
+        ("--ignored slow::a", "slow::b is ignored, and in no suite"),
+        ("--ignored slow:: !::a", "slow::a is ignored, and in no suite"),
+        ("--ignored slow:: quick::", "`quick::` matches no test"),
+        ("--ignored slow:: !gone", "`gone` matches no test"),
+        ("slow::", "`slow::` matches no test"),
+    ] {
+        fs::write(machine.0.join("suites"), format!("[suite all] a\n[suite one] b\n{words}\n"))?;
+        let result = machine.run(&script.to_string_lossy(), &[]);
+        ensure!(result.is_ok() == expected.starts_with("each"), "{words}: {result:?}");
+        ensure!(format!("{result:?}").contains(expected), "{words}: {result:?}");
+    }
     Ok(())
 }
 
@@ -276,7 +321,7 @@ fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
         (
             "6.1.0-50-amd64",
             0,
-            "fast_path::underlay:: first_packet::external:: decapsulate_program::",
+            "fast_path::underlay first_packet::external:: recorded_rules:: decapsulate_program::",
         ),
         (
             "5.10.0-32",

@@ -39,7 +39,7 @@ const DAMAGE: [&str; 5] = [
     "flush set TABLE SET",
 ];
 
-fn start() -> Result<PolicyLab> {
+pub(crate) fn start() -> Result<PolicyLab> {
     let mut lab = PolicyLab::start(|builder| {
         let builder = builder.nodes(1).env("POLICY_DNS_SERVERS", "192.0.2.53");
         ALL_FEATURES.iter().fold(builder, |builder, (name, value)| builder.env(name, value))

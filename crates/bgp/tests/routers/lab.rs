@@ -13,6 +13,7 @@ use weft_bgp::{PeerConfig, PeerStatus, Routes, Speaker};
 
 use crate::router::Router;
 
+const WITH_PACKAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/with-packages");
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -73,8 +74,8 @@ impl Lab {
     /// Starts the daemons in a PID namespace, so that they exit even if the test is killed.
     pub(crate) fn start_router(&mut self) {
         let mut command = self.router_command();
-        command
-            .args("setpriv --pdeathsig KILL unshare --mount --pid --kill-child sh -c".split(' '));
+        command.args("setpriv --pdeathsig KILL unshare --pid --kill-child".split(' '));
+        command.args(["bash", WITH_PACKAGES, "daemons", "sh", "-c"]);
         command.arg(format!("exec >log 2>&1; {}", self.router.start_script()));
         self.daemons = Some(command.spawn().unwrap());
         self.wait("the router to listen", || self.sh("ss -ltn").contains(":179 "));
@@ -111,7 +112,10 @@ impl Lab {
     /// Runs the command that belongs to this lab's router in that router's CLI.
     pub(crate) fn cli(&self, bird: &str, frr: &str) -> String {
         let client = self.router.pick("birdc -s bird.ctl", "vtysh --vty_socket . -c");
-        self.sh(&format!("{client} '{}'", self.router.pick(bird, frr)))
+        self.sh(&format!(
+            "bash '{WITH_PACKAGES}' daemons {client} '{}'",
+            self.router.pick(bird, frr)
+        ))
     }
 
     pub(crate) fn show_neighbors(&self) -> String {

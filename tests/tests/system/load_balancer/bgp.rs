@@ -14,6 +14,7 @@ use weft_tests::{Result, wait_until};
 
 use super::egress;
 use super::lab::{ALL_NODES, Lab, both_families, resource, wait_ping};
+use crate::WITH_PACKAGES;
 use crate::diagnose::wait_for_output;
 use crate::service_proxy::lab::{DualIp, OUTSIDE_IP};
 
@@ -58,7 +59,8 @@ pub(super) fn start_router(lab: &Lab, config: &str, script: &str) -> Result<(Pro
     std::fs::write(directory.join("config"), config)?;
     let script = format!("cd '{}'\n{script}", directory.join("").display());
     let argv =
-        ["unshare", "--mount", "--pid", "--kill-child", "sh", "-c", &script].map(str::to_owned);
+        ["unshare", "--pid", "--kill-child", "bash", WITH_PACKAGES, "daemons", "sh", "-c", &script]
+            .map(str::to_owned);
     let router = Process::start(Some(&lab.outside()), &directory.join("log"), &argv, &[])?;
     lab.outside().exec(&[
         "sysctl",

@@ -160,13 +160,11 @@ impl Surroundings {
         let commands =
             section.split("```").next().unwrap_or_default().replace("192.0.2.", "172.31.117.");
         let directory = cluster.directory().join(node.sandbox()?.name);
-        std::fs::create_dir_all(directory.join("layers"))?;
+        std::fs::create_dir_all(&directory)?;
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/firewall");
         let argv =
             ["bash", script, name, &directory.to_string_lossy(), &commands].map(str::to_owned);
-        let inherited = ["HOME", "WEFT_CACHE"].map(|name| Some((name, std::env::var(name).ok()?)));
-        let env = Vec::from_iter(inherited.into_iter().flatten());
-        let mut process = Process::start(Some(&node.netns()), &directory.join("log"), &argv, &env)?;
+        let mut process = Process::start(Some(&node.netns()), &directory.join("log"), &argv, &[])?;
         let mut has_exited = Ok(());
         wait_until(&format!("{name} to start"), 2 * CONDITION_TIMEOUT, || {
             has_exited = process.check();

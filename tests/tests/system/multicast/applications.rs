@@ -10,6 +10,7 @@ use weft_tests::kubernetes::process::Process;
 use weft_tests::{Pod, Result, WAIT_TIMEOUT, wait_until};
 
 use super::sockets::cluster;
+use crate::WITH_PACKAGES;
 
 /// Runs a command in a pod with the host name `podN`. Returns the directory that it sees as `/run`.
 fn start(pod: &Pod, number: usize, parent: &Path, command: &str) -> Result<(Process, PathBuf)> {
@@ -19,8 +20,19 @@ fn start(pod: &Pod, number: usize, parent: &Path, command: &str) -> Result<(Proc
         "echo pod{number} >/proc/sys/kernel/hostname && mount --bind '{}' /run && {command}",
         directory.display()
     );
-    let argv = ["unshare", "--mount", "--uts", "--pid", "--kill-child", "sh", "-c", &script]
-        .map(str::to_owned);
+    let argv = [
+        "unshare",
+        "--uts",
+        "--pid",
+        "--kill-child",
+        "bash",
+        WITH_PACKAGES,
+        "daemons",
+        "sh",
+        "-c",
+        &script,
+    ]
+    .map(str::to_owned);
     Ok((Process::start(Some(&pod.netns()), &directory.join("log"), &argv, &[])?, directory))
 }
 

@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use weft_tests::{Result, manifest};
 
 /// `make reference` sets this variable, so that stale pages are rewritten.
-const WRITE_VARIABLE: &str = "WEFT_WRITE_REFERENCE";
+pub(crate) const WRITE_VARIABLE: &str = "WEFT_WRITE_REFERENCE";
 const BLOCK_START: &str = "<!-- generated: ";
 const BLOCK_END: &str = "<!-- end -->";
 
