@@ -10,6 +10,7 @@ mod mtu;
 mod nat;
 mod observers;
 mod policy;
+mod sequence_number;
 mod tracking;
 mod underlay;
 mod underlay_changes;
@@ -128,8 +129,12 @@ fn reset_on_close(stream: &TcpStream) -> Result {
 
 /// Sends a RST for `stream` from its own pod, with a sequence number that the peer does not accept.
 fn forge_reset(pod: &Netns, stream: &TcpStream) -> Result {
+    let next = sequence_number::read_next(stream)?;
+    // Conntrack would take a number within its window for unacknowledged data, and shorten the timeout.
+    // It treats earlier and later numbers differently, so the lowest bit chooses one at random.
+    let sequence = next.wrapping_add(if next % 2 == 0 { 1 << 30 } else { 3 << 30 });
     let (from, to) = (stream.local_addr()?, stream.peer_addr()?);
-    let mut reset = TcpHeader::new(from.port(), to.port(), 0, 0);
+    let mut reset = TcpHeader::new(from.port(), to.port(), sequence, 0);
     reset.rst = true;
     let (family, checksum) = match (from.ip(), to.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
