@@ -19,7 +19,7 @@ impl MockMachine {
         // The mock of apt-get downloads no packages that `tests/setup.sh` could unpack here.
         fs::create_dir_all(own.0.join(".cache/weft/firewalls"))?;
         fs::create_dir_all(own.0.join(".cache/weft/daemons"))?;
-        let always = [("apt-get", ""), ("sudo", "exec \"$@\""), ("sleep", "")];
+        let always = [("apt-get", ""), ("sudo", "exec \"$@\""), ("sleep", ""), ("podman", "")];
         for (tool, body) in always.iter().chain(tools) {
             let log_call = format!("echo \"{tool} $*\" >>'{}'", own.0.join("calls").display());
             stub_scripts::install(&own.0, tool, &format!("#!/bin/sh\n{log_call}\n{body}\n"))?;
