@@ -97,7 +97,7 @@ fn services_work_and_network_policy_applies_to_them() -> Result {
     let rule = json!({"from": [{"podSelector": {"matchLabels": {"role": "friend"}}}]});
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [rule]});
     lab.api.put(&objects::network_policy("default", "friends", spec))?;
-    lab.converge()?;
+    lab.converge_on(&[1, 2])?;
     for transport in TRANSPORTS {
         for [cluster_ip, _] in frontends {
             let reply = exchange(&netns(&friend), transport, cluster_ip, WAIT_TIMEOUT)?;
