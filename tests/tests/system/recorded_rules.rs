@@ -1,6 +1,8 @@
 //! Compares the rules of a node with every feature on with a recording, so that a review sees every
 //! change to them. `make reference` updates the recording.
 
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
 use nix::libc::NETLINK_NETFILTER;
 use weft_netlink::socket::NetlinkSocket;
@@ -13,6 +15,7 @@ use weft_tests::{Node, Result, WAIT_TIMEOUT, manifest, wait_until};
 use crate::reference::WRITE_VARIABLE;
 
 const RECORDING: &str = "tests/fixtures/ruleset";
+const SETTLING_TIME: Duration = Duration::from_secs(15);
 
 #[test]
 fn the_rules_of_a_complete_node_are_unchanged() -> Result {
@@ -20,6 +23,8 @@ fn the_rules_of_a_complete_node_are_unchanged() -> Result {
     let node = lab.cluster.node(1);
     wait_healthy([node])?;
     if std::env::var_os(WRITE_VARIABLE).is_some() {
+        // Some rules appear only after the node is healthy, and no status shows when the last one has.
+        std::thread::sleep(SETTLING_TIME);
         std::fs::write(manifest::path(RECORDING), read_rules(node)?)?;
     }
     let recorded = manifest::read(RECORDING)?;
