@@ -58,7 +58,8 @@ fn read_rules(node: &Node) -> Result<String> {
     rules.sort_by_cached_key(|rule| rule.split('#').next().map(str::to_owned));
     let normalize =
         |rule: &String| Vec::from_iter(rule.split(' ').map(normalize_word)).join(" ") + "\n";
-    Ok(rules.iter().map(normalize).collect())
+    // A kernel without `nft_queue` gets the xtables target instead.
+    Ok(String::from_iter(rules.iter().map(normalize)).replace("[target NFQUEUE]", "[queue]"))
 }
 
 fn normalize_word(word: &str) -> String {
