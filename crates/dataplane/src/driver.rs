@@ -116,6 +116,8 @@ pub(crate) struct Diagnostics {
     pub(crate) conditions: BTreeMap<&'static str, Vec<Condition>>,
     /// Foreign input and output chains that deny by default.
     pub(crate) firewall: BTreeSet<String>,
+    /// The fingerprints of weft's rules in iptables' filter table, as of the last reconcile.
+    pub(crate) forward_rules: Vec<String>,
     pub(crate) errors: Vec<String>,
     /// Whether the last change affected anything in the report.
     pub(crate) report_dirty: bool,

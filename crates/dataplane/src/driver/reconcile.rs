@@ -244,14 +244,23 @@ impl Driver {
             (true, true) => Accepted::PodsAndServices,
         };
         let edits = forward_chains::plan_edits(&found.forward, accepted);
+        let previous = std::mem::replace(&mut self.diagnostics.forward_rules, found.own_rules());
         if edits.is_empty() {
             return Ok(found);
         }
         forward_chains::apply(&mut self.sockets.nft, &edits)?;
         let what = "update accept rules in iptables' FORWARD chain";
-        self.record_repair(edits.len(), what);
-        self.diagnostics.conflicts.record(Instant::now(), [(what.to_owned(), 0)]);
+        // Each new Docker network needs edits, although nothing has removed or overridden weft's rules.
+        let inserts_accepts =
+            edits.iter().any(|edit| matches!(edit, forward_chains::Edit::Insert(..)));
+        if previous == self.diagnostics.forward_rules && !inserts_accepts {
+            tracing::debug!(change = what, "other rules in iptables have changed");
+        } else {
+            self.record_repair(edits.len(), what);
+            self.diagnostics.conflicts.record(Instant::now(), [(what.to_owned(), 0)]);
+        }
         let found = forward_chains::observe(&mut self.sockets.nft, &self.target.desired.ranges)?;
+        self.diagnostics.forward_rules = found.own_rules();
         Ok(found.on_host(host))
     }
 

@@ -42,6 +42,16 @@ pub(crate) struct ForeignChains {
 }
 
 impl ForeignChains {
+    /// Returns the fingerprints of weft's rules in these chains and in [`ACCEPT_CHAIN`].
+    pub(crate) fn own_rules(&self) -> Vec<String> {
+        let mut all = Vec::new();
+        for chain in &self.forward {
+            all.extend(chain.rules.iter().filter_map(|rule| rule.fingerprint.clone()));
+            all.extend(chain.accept_chain.iter().flatten().cloned());
+        }
+        all
+    }
+
     /// Keeps only those of Docker's bridges that need weft's rules on this host.
     pub(crate) fn on_host(mut self, host: &docker::Host) -> Self {
         for chain in &mut self.forward {
