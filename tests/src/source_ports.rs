@@ -55,5 +55,7 @@ pub(crate) fn limit_ephemeral_ports(netns: &Netns) -> Result<()> {
     ensure!(count > 0, "WEFT_EPHEMERAL_PORTS must be at least 1");
     let last = FIRST_EPHEMERAL_PORT.saturating_add(count - 1);
     let setting = format!("net.ipv4.ip_local_port_range={FIRST_EPHEMERAL_PORT} {last}");
-    netns.exec(&["sysctl", &setting]).map(drop)
+    // Otherwise a client that polls a server would lose all of its ports to TIME_WAIT.
+    let time_wait_limit = format!("net.ipv4.tcp_max_tw_buckets={}", count / 4);
+    netns.exec(&["sysctl", &setting, &time_wait_limit]).map(drop)
 }

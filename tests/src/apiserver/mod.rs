@@ -203,11 +203,14 @@ impl ApiServer {
     pub fn resume(&mut self) -> Result<()> {
         let address = self.address;
         let bind = move || std::net::TcpListener::bind(address);
-        let socket = match &self.netns {
-            Some(netns) => netns.run(bind)?,
-            None => bind(),
-        };
-        let socket = socket.with_context(|| format!("API server: cannot listen on {address}"))?;
+        let mut socket = None;
+        // A process that another test has just forked holds the old socket until it calls exec.
+        crate::wait_until(&format!("{address} to be free"), crate::WAIT_TIMEOUT, || {
+            socket =
+                Some(self.netns.as_ref().map_or_else(|| Ok(bind()), |netns| netns.run(bind))??);
+            Ok(true)
+        })?;
+        let socket = socket.context("the API server has no socket")?;
         self.address = socket.local_addr()?;
         let (done, wait) = mpsc::channel();
         self.send_command(Command::Serve(socket, done))?;
