@@ -17,7 +17,7 @@ use crate::verify::Damage;
 static DISABLED_TABLES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
 /// Deletes the tables of a feature that is off, and returns whether any existed. From then on, the data
-/// plane deletes the tables with these names, in any family. This cannot be undone.
+/// plane deletes the tables with these names, in any family, until [`unregister`].
 pub fn remove(tables: impl IntoIterator<Item = TableId>) -> Result<bool, NetlinkError> {
     let (mut existed, mut names) = (false, Vec::new());
     for table in tables {
@@ -26,6 +26,11 @@ pub fn remove(tables: impl IntoIterator<Item = TableId>) -> Result<bool, Netlink
     }
     lock(&DISABLED_TABLES).extend(names);
     Ok(existed)
+}
+
+/// Stops deleting the tables with this name, because their feature has been turned on.
+pub fn unregister(name: &str) {
+    lock(&DISABLED_TABLES).remove(name);
 }
 
 /// Like [`remove`], for the `ip` and the `ip6` table with this name.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use weft_netlink::codec::Writer;
 use weft_netlink::uapi::*;
 
-use crate::types::{CLASSID, ETHER, IFINDEX, IFNAME, IPV6, PORT, concat};
+use crate::types::{CLASSID, ETHER, IFINDEX, IFNAME, IPV6, NFPROTO, PORT, concat};
 
 /// The definition of a set or map.
 #[derive(Debug, Clone)]
@@ -61,6 +61,7 @@ impl SetSpec {
         let len = |types: &[u32]| match types {
             [ETHER] => 6,
             [PORT] => 2,
+            [NFPROTO] => 1,
             _ => types.iter().map(padded_len).sum(),
         };
         w.attr_be32(NFTA_SET_KEY_TYPE, concat(&self.key));

@@ -28,15 +28,19 @@ pub struct StoredElement {
     pub remaining_ms: u64,
     /// The bytes that the element's counter has counted, or 0 if it has none.
     pub bytes: u64,
+    /// Like `bytes`, for packets.
+    pub packets: u64,
 }
 
 impl StoredElement {
     fn parse(element: &[u8]) -> Option<Self> {
         let counter = attr(element, NFTA_SET_ELEM_EXPR).and_then(|expr| attr(expr, NFTA_EXPR_DATA));
+        let count = |kind| counter.and_then(|data| be64(attr(data, kind)?)).unwrap_or(0);
         Some(Self {
             key: attr(attr(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?.to_vec(),
             remaining_ms: attr(element, NFTA_SET_ELEM_EXPIRATION).and_then(be64).unwrap_or(0),
-            bytes: counter.and_then(|data| be64(attr(data, NFTA_COUNTER_BYTES)?)).unwrap_or(0),
+            bytes: count(NFTA_COUNTER_BYTES),
+            packets: count(NFTA_COUNTER_PACKETS),
         })
     }
 }

@@ -40,6 +40,8 @@ pub const fn concat(fields: &[u32]) -> u32 {
     }
     out
 }
+/// The `nft` data type `nf_proto`, an IP family.
+pub const NFPROTO: u32 = 2;
 /// The `nft` data type `ipv4_addr`.
 pub const IPV4: u32 = 7;
 /// The `nft` data type `ipv6_addr`.

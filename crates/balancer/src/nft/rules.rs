@@ -21,8 +21,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use ipnet::IpNet;
-use weft_netlink::codec::octets;
 use weft_netlink::conntrack::uapi::IPS_NAT_MASK;
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
@@ -381,18 +379,9 @@ impl RuleBuilder<'_> {
     }
 
     fn source_ranges_chain(&self, prefix_lens: &BTreeSet<u8>) -> ChainSpec {
-        let (first, last) = (
-            self.register_after_frontend(),
-            self.register_after_frontend() + self.address_registers(),
-        );
         let allow = |len: &u8| {
-            let prefix = IpNet::new_assert(self.family.unspecified(), *len);
-            let key = self
-                .load_frontend(rule(), Headers::Outer)
-                .load_address(true, self.family, first)
-                .mask(first, &octets(prefix.netmask()))
-                .load_address(true, self.family, last)
-                .set_bits(last, &octets(prefix.hostmask()));
+            let frontend = self.load_frontend(rule(), Headers::Outer);
+            let key = frontend.load_source_range(self.family, *len, self.register_after_frontend());
             leave(self.is_in(key, SOURCE_RANGES))
         };
         ChainSpec::new("source-ranges", prefix_lens.iter().map(allow).chain([discard(rule())]))

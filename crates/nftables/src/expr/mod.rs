@@ -139,7 +139,7 @@ impl Rule {
     }
 
     pub fn family(self, family: Family) -> Self {
-        self.meta(NFT_META_NFPROTO, REG).equals(REG, &[family.af_number()])
+        self.load_family(REG).equals(REG, &[family.af_number()])
     }
 
     /// Matches the IP version by the packet's first byte, which is cheaper than [`Self::family`].
@@ -259,6 +259,20 @@ impl Rule {
         self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, len, reg)
     }
 
+    /// Loads the first and the last address of the source's CIDR of this length, starting at `reg`.
+    pub fn load_source_range(self, family: Family, prefix_len: u8, reg: u32) -> Self {
+        let prefix = IpNet::new_assert(family.unspecified(), prefix_len);
+        let last = reg + family.address_len() as u32 / 4;
+        self.load_address(true, family, reg)
+            .mask(reg, &octets(prefix.netmask()))
+            .load_address(true, family, last)
+            .set_bits(last, &octets(prefix.hostmask()))
+    }
+
+    pub fn load_family(self, reg: u32) -> Self {
+        self.meta(NFT_META_NFPROTO, reg)
+    }
+
     pub fn load_iif(self, reg: u32) -> Self {
         self.meta(NFT_META_IIFNAME, reg)
     }
@@ -365,6 +379,15 @@ impl Rule {
     pub(crate) fn locally_generated(self) -> Self {
         // Any UID matches. Without a socket, evaluation of the rule stops before the comparison.
         self.meta(NFT_META_SKUID, REG).compare(REG, NFT_CMP_GTE, &[0; 4])
+    }
+
+    /// Matches `socket wildcard 0`: the packet is for a connected socket, or for a listener on one address.
+    pub fn has_bound_socket(self) -> Self {
+        self.expr("socket", |w| {
+            w.attr_be32(NFTA_SOCKET_KEY, NFT_SOCKET_WILDCARD);
+            w.attr_be32(NFTA_SOCKET_DREG, REG);
+        })
+        .equals(REG, &[0])
     }
 
     /// Matches if the destination is a local address.

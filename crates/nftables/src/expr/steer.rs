@@ -107,6 +107,11 @@ impl Rule {
         self.payload(NFT_PAYLOAD_LL_HEADER, 6, 6, reg)
     }
 
+    /// Loads the frame's destination MAC into `reg`.
+    pub fn load_destination_mac(self, reg: u32) -> Self {
+        self.payload(NFT_PAYLOAD_LL_HEADER, 0, 6, reg)
+    }
+
     /// Loads the index of the output interface into `reg`.
     pub fn load_oif_index(self, reg: u32) -> Self {
         self.meta(NFT_META_OIF, reg)

@@ -55,6 +55,8 @@ signals! {
     DNS_LOG_GROUP: u16 = 6785;
     /// NFLOG group of IGMP and MLD reports.
     REPORT_LOG_GROUP: u16 = 6786;
+    /// NFLOG group of the node firewall's denials.
+    FIREWALL_LOG_GROUP: u16 = 6787;
     /// `agent capture` binds a random NFLOG group that has this bit set.
     CAPTURE_LOG_GROUP_FLAG: u16 = 0x8000;
 

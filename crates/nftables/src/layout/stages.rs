@@ -84,6 +84,8 @@ stages! {
     /// Runs before a host's `ct state invalid drop`. A node that only forwards a connection has no conntrack
     /// entry for it, so its SYN-ACK, FIN and RST count as invalid there.
     BalancerInvalid: BALANCER, "invalid-state", Filter, PRE_ROUTING, CONNTRACK + 2;
+    /// Runs after conntrack, and before the load balancer and all DNAT.
+    NodeFirewall: FIREWALL, "prerouting", Filter, PRE_ROUTING, CONNTRACK + 10;
     /// Runs after conntrack and before DNAT.
     BalancerInbound: BALANCER, "prerouting", Filter, PRE_ROUTING, MANGLE;
     /// Runs after conntrack and before DNAT, where a packet has the addresses that the pod wrote.

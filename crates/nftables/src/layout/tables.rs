@@ -10,6 +10,8 @@ pub const API_VIP: [&str; 2] = ["weft-api-vip4", "weft-api-vip6"];
 pub const BALANCER: &str = "weft-lb";
 /// Passes DNS responses to the agent.
 pub const DNS: &str = "weft-dns";
+/// The node firewall.
+pub const FIREWALL: &str = "weft-firewall";
 /// Records connections for the flow history.
 pub const FLOWS: &str = "weft-flows";
 /// Copies multicast datagrams.
@@ -32,5 +34,5 @@ pub const TAP: &str = "weft-tap";
 
 /// The tables that outlive the agent, which removes each when its feature is off. The kernel removes
 /// the others when their socket is closed.
-pub const PERSISTENT: [&str; 9] =
-    [NFT_TABLE, ADOPTED, BALANCER, DNS, FLOWS, MULTICAST, POLICY, PROBE, SERVICES];
+pub const PERSISTENT: [&str; 10] =
+    [NFT_TABLE, ADOPTED, BALANCER, DNS, FIREWALL, FLOWS, MULTICAST, POLICY, PROBE, SERVICES];

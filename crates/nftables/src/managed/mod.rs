@@ -8,7 +8,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weft_host::debug_log;
 use weft_netlink::codec::{Writer, text};
@@ -27,6 +27,8 @@ use crate::verify::{Activity, Damage, Structure};
 /// Number of element changes at which a writer should commit a transaction. The kernel runs one
 /// transaction at a time, so a larger one would make a pod's ADD wait.
 pub const TRANSACTION_ELEMENTS: usize = 512;
+/// The kernel may round a shorter timeout down to 0 jiffies, which means that the element never expires.
+const MIN_ELEMENT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// What is known about the table in the kernel.
 enum State {
@@ -253,6 +255,26 @@ impl ManagedTable {
         }
         add_elements(&mut batch, &self.names, NFT_MSG_DELSETELEM, removed);
         add_elements(&mut batch, &self.names, NFT_MSG_NEWSETELEM, added);
+        batch.commit().inspect_err(|_| self.state = State::Unknown)
+    }
+
+    /// Makes a dynamic set have exactly these keys, until the kernel expires them after `timeout`.
+    pub fn set_expiring_keys(
+        &mut self,
+        set: &str,
+        keys: &[Vec<u8>],
+        timeout: Duration,
+    ) -> Result<(), NetlinkError> {
+        let mut batch = self.table.batch();
+        batch.add(NFT_MSG_DELSETELEM, 0, |w| w.attr_str(NFTA_SET_ELEM_LIST_SET, set));
+        let mut chunks = ElementChunks::new(NFT_MSG_NEWSETELEM, NLM_F_CREATE);
+        for key in keys.iter().filter(|_| timeout >= MIN_ELEMENT_TIMEOUT) {
+            chunks.push(&mut batch, set, |w| {
+                w.nest(NFTA_SET_ELEM_KEY, |w| w.attr(NFTA_DATA_VALUE, key));
+                w.attr(NFTA_SET_ELEM_TIMEOUT, &(timeout.as_millis() as u64).to_be_bytes());
+            });
+        }
+        chunks.flush(&mut batch);
         batch.commit().inspect_err(|_| self.state = State::Unknown)
     }
 
