@@ -72,6 +72,8 @@ pub const VXLAN: &str = "weft-vx";
 /// Name of the WireGuard device. It must not start with `weft`: the rules that block pods from the
 /// tunnel port match that prefix, and decrypted packets arrive on this device.
 pub const WIREGUARD: &str = "wg-weft";
+/// The interface to which kube-proxy in IPVS mode assigns all addresses of Services.
+pub const IPVS_DEVICE: &str = "kube-ipvs0";
 /// Name prefix of every host-side veth.
 pub const VETH_PREFIX: &str = "weft";
 /// Name of the canary's host-side veth. Firewall rules for `weft*` match it, as they match a pod's.

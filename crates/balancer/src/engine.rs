@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use weft_bgp::Speaker;
 use weft_config::Config;
+use weft_dataplane::balancer_traffic::BalancerTraffic;
 use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_host::{aligned_timer, lock};
 use weft_layer2::{NodeKey, Report, Request};
@@ -51,6 +52,8 @@ pub(crate) struct Outputs {
     /// `None` until the engine has written its rules.
     pub capabilities: watch::Sender<Option<Capabilities>>,
     pub canary_paths: watch::Sender<Vec<VirtualIpPath>>,
+    /// `None` until the engine knows its objects.
+    pub traffic: watch::Sender<Option<BalancerTraffic>>,
     pub offer: watch::Sender<Option<RouteOffer>>,
     /// The keys of the BGP passwords that are needed.
     pub password_keys: watch::Sender<Vec<String>>,
@@ -168,6 +171,7 @@ impl Engine {
         let Announcements {
             capabilities,
             canary_paths,
+            traffic,
             working_families,
             elections,
             sessions,
@@ -176,6 +180,7 @@ impl Engine {
             writes,
             egress,
         } = self.core.announce(&results);
+        send_if_changed(&outputs.traffic, Some(traffic));
         outputs.guard.set_working_families(working_families);
         *lock(&outputs.elections) = Some(Arc::new(elections));
         outputs.elections_wakeup.notify();

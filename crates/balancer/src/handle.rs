@@ -15,6 +15,7 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
+use weft_dataplane::balancer_traffic::BalancerTraffic;
 use weft_dataplane::virtual_ip_probes::VirtualIpProbes;
 use weft_host::pending_tasks::PendingTasks;
 use weft_host::{aligned_timer, lock};
@@ -169,6 +170,7 @@ impl Balancer {
             writes: watch::Sender::default(),
             capabilities: watch::Sender::default(),
             canary_paths: probes.paths,
+            traffic: watch::Sender::default(),
             offer: watch::Sender::default(),
             password_keys: watch::Sender::default(),
             speaker: Speaker::new(tokio::runtime::Handle::current()),
@@ -295,6 +297,11 @@ impl Balancer {
         {
             tracing::warn!("{}", problem.condition.message);
         }
+    }
+
+    /// Returns the traffic that the node firewall must admit, which is `None` until it is known.
+    pub fn watch_traffic(&self) -> watch::Receiver<Option<BalancerTraffic>> {
+        self.outputs.traffic.subscribe()
     }
 
     /// Returns the load balancer's section of `agent status`.

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use weft_config::LoadBalancerConfig;
 
 use crate::plan::routes::PASSWORD_SECRET;
-use crate::resources::{API_VERSION, Resource, Selector};
+use crate::resources::{API_VERSION, Resource};
 use crate::settings::{Settings, ValidSpecs};
 use crate::store::Objects;
-use weft_kube::objects::Labels;
+use weft_kube::objects::{Labels, Selector};
 
 /// The fields of each kind's `spec` that are converted, or that have a note or an error of their own.
 /// Any other field is reported, including those that MetalLB adds later.

@@ -2,34 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use weft_kube::node::Address;
-use weft_kube::objects::{Object, WatchedSpec};
+use weft_kube::objects::{NodeSpec, Object};
 use weft_kube::services::{Service, ServiceCondition};
 
 /// The type of the condition that marks a Service whose address weft has assigned.
 pub(crate) const ASSIGNED_CONDITION: &str = "weft.io/AddressAssigned";
 
 pub(crate) type Node = Object<NodeSpec>;
-
-/// A Node with its addresses.
-pub(crate) type AddressedNode = Object<NodeSpec, NodeStatus>;
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct NodeSpec {
-    pub unschedulable: bool,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct NodeStatus {
-    pub addresses: Vec<Address>,
-}
-
-impl WatchedSpec for NodeSpec {
-    const KEEP_IF_UNDECODABLE: bool = true;
-}
 
 pub(crate) fn assigned_condition(service: &Service) -> Option<&ServiceCondition> {
     service.condition(ASSIGNED_CONDITION)

@@ -8,14 +8,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use kube::core::SelectorExt;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use weft_bgp::Community;
 use weft_config::AddressRange;
 
-use weft_kube::objects::{Labels, Object};
+use weft_kube::objects::{Labels, Object, Selector};
 
 pub(crate) const API_VERSION: &str = "weft.io/v1alpha1";
 
@@ -43,25 +41,6 @@ pub(crate) struct ResourceCondition {
     pub message: String,
     pub observed_generation: i64,
     pub last_transition_time: Option<String>,
-}
-
-/// A label selector. The default matches everything.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(try_from = "LabelSelector")]
-pub(crate) struct Selector(kube::core::Selector);
-
-impl TryFrom<LabelSelector> for Selector {
-    type Error = kube::core::ParseExpressionError;
-
-    fn try_from(selector: LabelSelector) -> Result<Self, Self::Error> {
-        selector.try_into().map(Self)
-    }
-}
-
-impl Selector {
-    pub(crate) fn matches(&self, labels: &Labels) -> bool {
-        self.0.matches(labels)
-    }
 }
 
 /// Returns true if there is no selector, or if one of them matches.

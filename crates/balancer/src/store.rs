@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use weft_kube::services::{Service, ServiceChanges, Slice};
 use weft_kube::watch::{Failure, ListProgress, Update};
 
-use crate::objects::{AddressedNode, Node};
+use crate::objects::Node;
 use crate::resources::Resource;
 use crate::stored_slices::{self, SlicesByService};
-use weft_kube::objects::{Labels, Object};
+use weft_kube::objects::{AddressedNode, Labels, Object};
 
 /// Number of variants of [`ApiUpdate`], without `AllNodes`.
 const COLLECTIONS: usize = 7;

@@ -9,7 +9,7 @@ use weft_proto::Family;
 use weft_proto::names::{BRIDGE, RT_PROTOCOL, is_host_ifname};
 
 use super::desired::CANARY_ROUTE_METRIC;
-use super::facts::{IPVS_DEVICE, is_weft_device};
+use super::facts::is_weft_device;
 use super::model::{
     DhcpDefault, HostFacts, HostRoute, Observed, PLACEHOLDER_ADDR, PodRoute, Route, Target,
 };
@@ -19,6 +19,7 @@ use super::tunnels::is_tunnel;
 use weft_netlink::route;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_proto::names::IPVS_DEVICE;
 
 type NamesByIndex<'a> = BTreeMap<u32, &'a str>;
 

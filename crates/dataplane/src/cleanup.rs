@@ -55,7 +55,8 @@ pub fn global_addresses() -> Result<Vec<HostAddress>, DataplaneError> {
         Ok::<_, DataplaneError>((links, host.addrs))
     };
     let (links, mut addresses) = run_off_runtime(read)??;
-    addresses.retain(|(interface, _, global)| *global && interface != facts::IPVS_DEVICE);
+    addresses
+        .retain(|(interface, _, global)| *global && interface != weft_proto::names::IPVS_DEVICE);
     let with_carrier = |(interface, cidr, _): (String, IpNet, bool)| {
         let has_carrier = links.get(&interface).is_some_and(|link| link.carrier);
         HostAddress { interface, cidr, has_carrier }

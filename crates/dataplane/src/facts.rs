@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::names::{
-    BRIDGE, CANARY_POD_VETH, CANARY_VETH, ENCRYPTION_OVERHEAD4, ENCRYPTION_OVERHEAD6, OVERHEAD4,
-    OVERHEAD6, WIREGUARD, is_host_ifname,
+    BRIDGE, CANARY_POD_VETH, CANARY_VETH, ENCRYPTION_OVERHEAD4, ENCRYPTION_OVERHEAD6, IPVS_DEVICE,
+    OVERHEAD4, OVERHEAD6, WIREGUARD, is_host_ifname,
 };
 
 use super::DataplaneConfig;
@@ -18,9 +18,6 @@ use super::sysctl_paths::{accept_ra_path, ipv6_forwarding_path, rp_filter_path};
 use super::tunnels::is_tunnel;
 use weft_proto::settings::EncryptionMode;
 
-/// The device to which kube-proxy in IPVS mode assigns all service addresses, which makes them
-/// local.
-pub(crate) const IPVS_DEVICE: &str = "kube-ipvs0";
 /// Underlay MTU assumed when no underlay device is found.
 const ETHERNET_MTU: u32 = 1500;
 

@@ -13,6 +13,7 @@
 
 mod addresses;
 mod apply;
+pub mod balancer_traffic;
 pub mod canary_link;
 pub mod cleanup;
 mod conntrack;

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use kube::core::SelectorExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::node::Address;
 use crate::watch::Watched;
 
 /// The prefixes of the supported annotations, in order of precedence.
@@ -19,6 +22,26 @@ pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// Labels, annotations or a selector.
 pub type Labels = BTreeMap<String, String>;
+
+/// A label selector. The default matches everything.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(try_from = "LabelSelector")]
+pub struct Selector(kube::core::Selector);
+
+impl TryFrom<LabelSelector> for Selector {
+    type Error = kube::core::ParseExpressionError;
+
+    fn try_from(selector: LabelSelector) -> Result<Self, Self::Error> {
+        selector.try_into().map(Self)
+    }
+}
+
+impl Selector {
+    /// Returns true if the labels meet all requirements.
+    pub fn matches(&self, labels: &Labels) -> bool {
+        self.0.matches(labels)
+    }
+}
 
 /// An API object.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -54,6 +77,29 @@ impl<Spec: WatchedSpec, Status: Default + DeserializeOwned + Clone + Send + 'sta
     for Object<Spec, Status>
 {
     const KEEP_IF_UNDECODABLE: bool = Spec::KEEP_IF_UNDECODABLE;
+}
+
+/// A Node with its addresses.
+pub type AddressedNode = Object<NodeSpec, NodeStatus>;
+
+/// The `spec` of a watched Node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeSpec {
+    /// Whether the Node is cordoned.
+    pub unschedulable: bool,
+}
+
+/// The `status` of a watched Node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStatus {
+    /// The Node's IP addresses and host names.
+    pub addresses: Vec<Address>,
+}
+
+impl WatchedSpec for NodeSpec {
+    const KEEP_IF_UNDECODABLE: bool = true;
 }
 
 /// The fields of `metadata` that weft reads.

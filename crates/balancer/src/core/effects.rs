@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_bgp::{PeerConfig, Routes};
 use weft_dataplane::EgressGuard;
+use weft_dataplane::balancer_traffic::BalancerTraffic;
 use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_layer2::Request;
 use weft_nftables::set::Element;
@@ -19,7 +20,7 @@ use crate::nft::{Frontends, RuleInputs, shared_elements};
 use crate::plan::Context;
 use crate::plan::addresses::VirtualIps;
 use crate::plan::egress::EgressPlan;
-use crate::plan::frontends::BackendChange;
+use crate::plan::frontends::{BackendChange, protocol_number};
 use crate::plan::return_path::{Uplink, select_uplink, source_routed_interface};
 use crate::plan::routing::{MarkRoute, RoutingPlan};
 use crate::problem::Problem;
@@ -116,11 +117,28 @@ pub(super) fn plan_routing(
     plan
 }
 
+/// Includes the ports that only the service proxy forwards.
+pub(super) fn plan_traffic(context: Context<'_>, virtual_ips: &VirtualIps<'_>) -> BalancerTraffic {
+    let mut traffic = BalancerTraffic::default();
+    traffic.routers.extend(context.settings.routers.values().map(|router| router.address));
+    for (&address, ip) in virtual_ips {
+        traffic.egress_ips.extend(ip.egress.is_some().then_some(address));
+        let services =
+            ip.services.iter().filter_map(|user| context.objects.services.get(&user.service.key));
+        let ports = services.flat_map(|service| &service.spec.ports);
+        traffic.frontends.extend(ports.filter_map(|port| {
+            Some(((address, port.number()?).into(), protocol_number(port.protocol())))
+        }));
+    }
+    traffic
+}
+
 /// What this node tells others once its rules are in place.
 pub(crate) struct Announcements {
     /// `None` while the rules of the previous run stay.
     pub capabilities: Option<Capabilities>,
     pub canary_paths: Vec<VirtualIpPath>,
+    pub traffic: BalancerTraffic,
     /// The IP families whose table this run has written.
     pub working_families: Vec<Family>,
     pub elections: BTreeMap<IpAddr, Request>,

@@ -369,12 +369,14 @@ impl Core {
             context.cluster.canary.iter().filter(|it| working_families.contains(&Family::of(**it)));
         let canary_paths =
             canaries.filter_map(|canary| plan_path(context, &virtual_ips, *canary)).collect();
+        let traffic = effects::plan_traffic(context, &virtual_ips);
         let in_use = BTreeSet::from_iter(virtual_ips.into_keys());
         self.inputs.lan.claimed.retain(|address| in_use.contains(address));
         self.inputs.history.retain_addresses(&in_use);
         Announcements {
             capabilities,
             canary_paths,
+            traffic,
             working_families,
             elections,
             sessions,

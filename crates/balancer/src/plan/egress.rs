@@ -16,9 +16,9 @@ use super::routing::{MarkRoute, NextHop};
 use crate::cluster::ClusterView;
 use crate::objects::oldest_first;
 use crate::problem::{Problem, Subject};
-use crate::resources::{Egress, Forwarding, Pool, Resource, Selector};
+use crate::resources::{Egress, Forwarding, Pool, Resource};
 use crate::settings::PORT_BLOCKS;
-use weft_kube::objects::Metadata;
+use weft_kube::objects::{Metadata, Selector};
 
 /// The class of the pods that no EgressIP selects.
 pub(crate) const DEFAULT_CLASS: u32 = 0;

@@ -140,6 +140,14 @@ pub(crate) fn plan_service(
     service.ingress_ips().into_iter().filter_map(plan).collect()
 }
 
+pub(crate) fn protocol_number(name: &str) -> u8 {
+    match name {
+        "UDP" => IPPROTO_UDP,
+        "SCTP" => IPPROTO_SCTP,
+        _ => IPPROTO_TCP,
+    }
+}
+
 /// Returns the Service's choice, or else the pool's. A pool's `Proxy` cannot be overridden.
 fn select_forwarding(service: &Service, pool: &Pool) -> Forwarding {
     let annotation = service.metadata.annotation("forwarding").map(str::to_ascii_lowercase);
@@ -179,11 +187,7 @@ impl Planner<'_> {
             let slices = self.context.objects.slices_of(self.key);
             let mut endpoints = Candidates::collect(slices, port, Family::of(self.address), None);
             if let Some(number) = port.number().filter(|_| unsupported.is_none()) {
-                let protocol = match port.protocol() {
-                    "UDP" => IPPROTO_UDP,
-                    "SCTP" => IPPROTO_SCTP,
-                    _ => IPPROTO_TCP,
-                };
+                let protocol = protocol_number(port.protocol());
                 let frontend = Frontend { address: (self.address, number).into(), protocol };
                 endpoints = self.add_frontend(&mut plan, frontend, endpoints);
             }

@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 
 use serde::Deserialize;
 use weft_dataplane::EgressGuard;
+use weft_kube::objects::Selector;
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_proto::Family;
 
 use super::Context;
 use super::egress::{Attachment, DEFAULT_CLASS, classify, is_selected, valid_policies};
-use crate::resources::{Resource, Router, Selector};
+use crate::resources::{Resource, Router};
 use crate::settings::DEFAULT_BGP_PORT;
 
 /// The UDP ports of BFD: control, echo and multihop.

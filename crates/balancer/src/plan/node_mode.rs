@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weft_kube::objects::AddressedNode;
 use weft_kube::protected::parse_service_ip;
 use weft_kube::services::Service;
 use weft_proto::Family;
+use weft_proto::names::IPVS_DEVICE;
 
 use super::Context;
 use crate::cluster::AgentState;
-use crate::objects::AddressedNode;
 
 /// Maximum number of nodes whose addresses are in one Service's status.
 const MAX_NODES: usize = 32;
@@ -17,8 +18,6 @@ const MAX_NODES: usize = 32;
 const K3S_ENABLE_LABEL: &str = "svccontroller.k3s.cattle.io/enablelb";
 /// Restricts a Service to those of the enabled Nodes that have the same value.
 const K3S_POOL_LABEL: &str = "svccontroller.k3s.cattle.io/lbpool";
-/// The interface to which kube-proxy in IPVS mode assigns all addresses of Services.
-const IPVS_INTERFACE: &str = "kube-ipvs0";
 pub(crate) const IPVS_CONFLICT: &str = "LOAD_BALANCER_RANGE=nodes does not work with kube-proxy \
     in IPVS mode, which would assign every node's address to kube-ipvs0 on all nodes";
 
@@ -37,7 +36,7 @@ fn external_ips(node: &AddressedNode) -> impl Iterator<Item = IpAddr> {
 /// Returns the addresses that kube-proxy in IPVS mode has assigned to this node.
 pub(crate) fn ipvs_addresses(context: Context<'_>) -> impl Iterator<Item = IpAddr> {
     let all = context.lan.report.interfaces.iter();
-    let ipvs = all.filter(|interface| interface.name == IPVS_INTERFACE);
+    let ipvs = all.filter(|interface| interface.name == IPVS_DEVICE);
     ipvs.flat_map(|interface| &interface.addresses).map(ipnet::IpNet::addr)
 }
 

@@ -47,7 +47,7 @@ impl Predecessor {
                     found.bridge_addresses.push(*address);
                 } else if name.starts_with(&self.tunnel_prefix) {
                     found.tunnel_addresses.push((name.clone(), *address));
-                } else if name != facts::IPVS_DEVICE {
+                } else if name != weft_proto::names::IPVS_DEVICE {
                     found.host_addresses.push((name.clone(), *address));
                 }
             }
