@@ -1,5 +1,5 @@
-# The load balancer's optional custom resources:   kubectl apply -f deploy/crds.yaml
-# See docs/load-balancer.md, docs/bgp.md and docs/egress-ip.md.
+# weft's optional custom resources:   kubectl apply -f deploy/crds.yaml
+# See docs/load-balancer.md, docs/bgp.md, docs/egress-ip.md and docs/node-firewall.md.
 # Deleting a CRD deletes its objects, so the resource policy tells Helm never to do that.
 # The schemas have no CEL rules, because kubectl refuses to apply those to Kubernetes 1.22 and older.
 ---
@@ -388,3 +388,88 @@ spec:
                 reportedBy:
                   description: The node that keeps the Ready condition up to date.
                   type: string
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: nodefirewalls.weft.io
+  labels:
+    app.kubernetes.io/name: weft
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  group: weft.io
+  scope: Cluster
+  names: {kind: NodeFirewall, plural: nodefirewalls}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      additionalPrinterColumns:
+        - {name: Requested Mode, type: string, jsonPath: .spec.mode}
+        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
+      schema:
+        openAPIV3Schema:
+          description: The inbound traffic that nodes admit. `kubectl weft firewall status` shows what is in force.
+          type: object
+          required: [spec]
+          properties:
+            # Unknown fields and nulls are kept, so that the agents reject them. Pruning a misspelled
+            # `from` would open the port to everyone.
+            spec:
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+              required: [mode]
+              properties:
+                mode:
+                  description: Audit only records what Enforce drops.
+                  type: string
+                  enum: [Audit, Enforce]
+                nodeSelector:
+                  description: A label selector with matchLabels or matchExpressions. Default all nodes.
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
+                adminFrom:
+                  description: The addresses or CIDRs that may reach the administration ports. Default all.
+                  type: array
+                  nullable: true
+                  items: {type: string}
+                  maxItems: 256
+                adminPorts:
+                  description: TCP administration ports besides 22, 6443, 9345, 50000 and the API server's.
+                  type: array
+                  items: {type: integer, minimum: 1, maximum: 65535}
+                  maxItems: 16
+                trustedInterfaces:
+                  description: The interfaces that are not filtered. A name may end with the wildcard *.
+                  type: array
+                  items: {type: string}
+                  maxItems: 32
+                allow:
+                  description: The other traffic to admit.
+                  type: array
+                  maxItems: 16384
+                  items:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    properties:
+                      protocol:
+                        description: TCP, UDP, SCTP or an IP protocol number. Default TCP.
+                        x-kubernetes-int-or-string: true
+                      ports:
+                        description: Destination ports before DNAT, or ranges such as 30000-32767.
+                        type: array
+                        items: {x-kubernetes-int-or-string: true}
+                        minItems: 1
+                      from:
+                        description: Source addresses or CIDRs. Default all.
+                        type: array
+                        nullable: true
+                        items: {type: string}
+                        minItems: 1
+                      to:
+                        description: Destination addresses or CIDRs. Default the node's own addresses.
+                        type: array
+                        nullable: true
+                        items: {type: string}
+                        minItems: 1

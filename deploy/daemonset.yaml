@@ -84,6 +84,10 @@ rules:
   - apiGroups: [weft.io]
     resources: [addresspools/status, bgprouters/status, egressips/status]
     verbs: [patch]
+  # The optional firewall for the nodes (crds.yaml).
+  - apiGroups: [weft.io]
+    resources: [nodefirewalls]
+    verbs: [list, watch]
   # The cluster's pod CIDR, read at a node's first start if IPALLOC_RANGE is not set. The flannel
   # and Canal ConfigMaps are read only with TAKEOVER. This is not a Role, because they are outside
   # weft's namespace.

@@ -204,6 +204,7 @@ impl StatusBackend for StartingBackend {
             services: None,
             load_balancer: None,
             multicast: None,
+            firewall: None,
             canary: None,
             awaited_checks: Vec::new(),
             table_repairs: [].into(),

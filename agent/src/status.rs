@@ -127,6 +127,7 @@ impl StatusReporter {
             services: None,
             load_balancer: None,
             multicast: None,
+            firewall: None,
             table_repairs: table_repairs::counts(),
             kubernetes: self.kubernetes.as_deref().map(KubeContext::status),
         };

@@ -11,6 +11,7 @@ use crate::attachment::AttachmentKey;
 pub mod canary;
 pub mod cluster;
 pub mod dns;
+pub mod firewall;
 pub mod flows;
 pub mod load_balancer;
 pub mod multicast;
@@ -314,6 +315,9 @@ pub struct Status {
     /// Multicast groups. Absent if multicast is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multicast: Option<multicast::MulticastStatus>,
+    /// The node firewall. Absent if it is not configured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub firewall: Option<firewall::FirewallStatus>,
     /// The repairs of each optional feature's nftables tables, by family and name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub table_repairs: BTreeMap<String, u64>,

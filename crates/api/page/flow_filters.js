@@ -26,7 +26,7 @@ function flowNamespaces({ from, to, service }) {
  * @param {Flow} flow
  */
 function flowVerdict({ refused, answered, unanswered, group_members }) {
-  if (refused) return "denied";
+  if (refused) return refused.audit ? "audited" : "denied";
   return !group_members && (!answered || unanswered) ? "unanswered" : "allowed";
 }
 
@@ -63,7 +63,7 @@ export class FlowFilters {
     const query = new URLSearchParams({
       all: "true",
       pod: search || namespace && `${namespace}/`,
-      refused: `${verdict === "denied"}`,
+      refused: `${verdict === "denied" || verdict === "audited"}`,
       limit: `${isFilteredHere ? MAX_FETCHED_FLOWS : MAX_FLOW_ROWS}`,
       ...port && { port },
     });

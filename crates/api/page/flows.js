@@ -26,9 +26,10 @@ function traffic(flow, direction) {
 /** @param {Flow} flow */
 function outcome({ refused, answered, open, unanswered, connections, group_members }) {
   if (refused) {
-    const { direction, rule, packets, ago_s } = refused;
+    const { direction, rule, packets, ago_s, audit } = refused;
     const when = `${direction}, ${pluralize(packets, "packet")}, ${formatDuration(ago_s)} ago`;
-    return [mark("failing", "denied"), `: ${rule}`, h("small", {}, when)];
+    const verdict = audit ? mark("degraded", "audited") : mark("failing", "denied");
+    return [verdict, `: ${rule}`, h("small", {}, when)];
   }
   if (group_members) return group_members;
   if (!answered) return mark("degraded", "no answer");

@@ -133,7 +133,9 @@ export interface Flow {
   group_members?: string;
   bytes: [number, number];
   bytes_per_second: [number, number];
-  refused: { direction: string; rule: string; packets: number; ago_s: number } | null;
+  refused:
+    | { direction: string; rule: string; packets: number; ago_s: number; audit?: boolean }
+    | null;
 }
 
 export interface Flows {

@@ -169,6 +169,8 @@ pub struct Config {
     pub fixed_ranges: Vec<FixedRange>,
     /// `MULTICAST`.
     pub multicast: MulticastDomains,
+    /// `NODE_FIREWALL_FILE`.
+    pub firewall_file: Option<PathBuf>,
     /// Whether masquerading preserves a pod's source port if that port is free.
     pub masquerade_keeps_ports: bool,
     /// Whether weft serves Kubernetes Services in place of kube-proxy.
@@ -520,6 +522,8 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         masquerade: r.keyword("MASQUERADE", [("on", true), ("off", false)]),
         fixed_ranges: r.get("FIXED_ADDRESS_RANGES", Vec::new(), FixedRange::parse_list),
         multicast: r.get("MULTICAST", MulticastDomains::Off, MulticastDomains::parse),
+        firewall_file: r
+            .get("NODE_FIREWALL_FILE", None, |text| value::absolute_path(text).map(Some)),
         no_masquerade_cidrs: r.get("NO_MASQUERADE_CIDRS", Vec::new(), value::destination_cidrs),
         masquerade_keeps_ports: r.keyword("MASQUERADE_PORTS", [("random", false), ("keep", true)]),
         service_proxy: r.keyword(

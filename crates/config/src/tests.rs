@@ -81,6 +81,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
         ],
     ),
     ("MULTICAST", &["on", "*", "all,shop", "a,a+b", "a+", "a b"]),
+    ("NODE_FIREWALL_FILE", &["relative", "on"]),
     ("POLICY_AUDIT", &["*", "Shop", "shop/web"]),
     ("FLOW_METRICS", &["x", "-1", "1001"]),
     ("FORWARD_ACCEPT", &["maybe", "2"]),

@@ -315,6 +315,10 @@ pub const VARS: &[Var] = &[
     .words(&["off", "all"])
     .example("robots,cameras+video")
     .help("the namespaces whose pods may use multicast"),
+    Var::new(DATA_PLANE, "NODE_FIREWALL_FILE", "", "an absolute path")
+        .example("/etc/weft/firewall.yaml")
+        .help("a file with the NodeFirewall of a host that is not a Kubernetes Node")
+        .details("On a Node, it replaces the cluster's objects."),
     Var::new(
         DATA_PLANE,
         "NO_MASQUERADE_CIDRS",

@@ -16,9 +16,11 @@ pub enum Cause {
     Policy(Direction),
     /// It is a TCP packet that neither opens a connection nor belongs to a known one.
     Stray,
+    /// No rule of the node firewall allows it. In audit mode, it has passed.
+    NodeFirewall { is_audit: bool },
 }
 
-/// A packet that the policy table denied.
+/// A packet that network policy or the node firewall denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct DeniedPacket {
     pub cause: Cause,
@@ -36,22 +38,33 @@ impl DeniedPacket {
         match self.cause {
             Cause::Policy(Direction::Ingress) => Some(self.from),
             Cause::Policy(Direction::Egress) => Some(self.to),
-            Cause::Stray => None,
+            Cause::Stray | Cause::NodeFirewall { .. } => None,
         }
     }
 }
 
-/// Decodes an NFLOG message. Returns `None` if it is malformed or not from the policy table.
+/// Returns the NFLOG prefix of the node firewall's denials.
+pub fn firewall_log_prefix(is_audit: bool) -> &'static str {
+    if is_audit { "weft-firewall audit" } else { "weft-firewall drop" }
+}
+
+/// Decodes an NFLOG message. Returns `None` if it is malformed or not one of weft's denials.
 pub fn decode(payload: &[u8]) -> Option<DeniedPacket> {
     let body = payload.get(4..)?;
-    let prefix = attr(body, 10).map(text)?;
-    let cause = match prefix.trim_end_matches(':').strip_prefix(LOG_PREFIX)?.trim() {
-        "in" => Cause::Policy(Direction::Ingress),
-        "out" => Cause::Policy(Direction::Egress),
-        STRAY => Cause::Stray,
-        _ => return None,
-    };
-    parse_packet(cause, attr(body, 9)?)
+    parse_packet(parse_cause(&attr(body, 10).map(text)?)?, attr(body, 9)?)
+}
+
+fn parse_cause(prefix: &str) -> Option<Cause> {
+    if let Some(is_audit) = [false, true].into_iter().find(|it| prefix == firewall_log_prefix(*it))
+    {
+        return Some(Cause::NodeFirewall { is_audit });
+    }
+    match prefix.trim_end_matches(':').strip_prefix(LOG_PREFIX)?.trim() {
+        "in" => Some(Cause::Policy(Direction::Ingress)),
+        "out" => Some(Cause::Policy(Direction::Egress)),
+        STRAY => Some(Cause::Stray),
+        _ => None,
+    }
 }
 
 pub fn parse_packet(cause: Cause, bytes: &[u8]) -> Option<DeniedPacket> {
@@ -105,7 +118,7 @@ pub fn protocol_name(protocol: u8) -> String {
 /// Rate-limits log lines about denied packets: exponential backoff for repeats, a global limit, and
 /// a limit per source.
 #[derive(Debug, Default)]
-pub(crate) struct DropLogLimiter {
+pub struct DropLogLimiter {
     /// When each flow was last logged, and for how long it is suppressed.
     seen: HashMap<DeniedPacket, (Instant, Duration)>,
     budget: TokenBucket,
@@ -126,7 +139,7 @@ impl DropLogLimiter {
     const MAX_TRACKED_FLOWS: usize = 1024;
 
     /// Returns true if this packet should be logged. The source port is ignored.
-    pub(crate) fn should_log(&mut self, mut packet: DeniedPacket, now: Instant) -> bool {
+    pub fn should_log(&mut self, mut packet: DeniedPacket, now: Instant) -> bool {
         packet.ports = packet.ports.map(|(_, to)| (0, to));
         let backoff = match self.seen.get(&packet) {
             Some((at, backoff)) if now.duration_since(*at) < *backoff => return false,

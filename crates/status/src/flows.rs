@@ -49,7 +49,8 @@ fn row(flow: &Flow, verdict: &str) -> [String; 11] {
     if let Some(denial) = &flow.refused {
         row[5..10].fill("-".to_owned());
         let (packets, ago) = (pluralize(denial.packets, "packet"), format_duration(denial.ago_s));
-        row[10] = format!("DENIED ({}, {packets}, {ago} ago): {}", denial.direction, denial.rule);
+        let label = if denial.audit { "AUDITED" } else { "DENIED" };
+        row[10] = format!("{label} ({}, {packets}, {ago} ago): {}", denial.direction, denial.rule);
     }
     row
 }
@@ -86,7 +87,8 @@ pub fn metrics(flows: &Flows) -> String {
     // A dual-stack pod has one name for both addresses, and a series must not appear twice, so sum
     // the flows with equal labels.
     let mut series: BTreeMap<[String; 5], [Option<f64>; 4]> = BTreeMap::new();
-    for flow in &flows.flows {
+    // The sources of a port scan must not become labels.
+    for flow in flows.flows.iter().filter(|flow| !flow.is_firewall_denial()) {
         // A denial's Service is known only for a while, and a series must not change its labels.
         let service = flow.service.as_ref().filter(|_| flow.refused.is_none());
         let service = service.map(FlowEndpoint::label).unwrap_or_default();
@@ -139,7 +141,7 @@ mod tests {
             ..Flow::default()
         };
         let (direction, rule) = ("ingress".to_owned(), "a rule".to_owned());
-        let refused = Some(FlowDenial { direction, rule, packets: 3, ago_s: 5 });
+        let refused = Some(FlowDenial { direction, rule, packets: 3, ago_s: 5, audit: false });
         let refused = Flow { from: end("x/\u{1b}\"", None), refused, ..flow.clone() };
         Flows { flows: vec![refused, flow.clone(), flow], ..Flows::default() }
     }

@@ -4,6 +4,7 @@ pub mod canary;
 pub mod cluster;
 mod columns;
 pub mod condition_docs;
+pub mod firewall;
 pub mod flows;
 pub mod load_balancer;
 pub mod metrics;

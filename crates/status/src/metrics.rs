@@ -99,6 +99,9 @@ pub fn render(status: &Status, api: &StatsSnapshot, process: Option<&Process>) -
     if let Some(services) = &status.services {
         super::services::write_metrics(&mut out, services);
     }
+    if let Some(firewall) = &status.firewall {
+        super::firewall::write_metrics(&mut out, firewall);
+    }
     if let Some(multicast) = &status.multicast {
         super::multicast::write_metrics(&mut out, multicast);
     }

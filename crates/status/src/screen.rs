@@ -76,6 +76,9 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
     if let Some(services) = &status.services {
         section("services", &super::services::summary_line(services));
     }
+    if let Some(firewall) = &status.firewall {
+        section("firewall", &super::firewall::summary_line(firewall));
+    }
     if let Some(multicast) = &status.multicast {
         section("multicast", &super::multicast::summary_line(multicast));
     }

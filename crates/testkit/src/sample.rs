@@ -102,6 +102,7 @@ pub fn status() -> Status {
         policy: Some(policy()),
         load_balancer: None,
         multicast: None,
+        firewall: None,
         canary: None,
         awaited_checks: Vec::new(),
         table_repairs: [].into(),

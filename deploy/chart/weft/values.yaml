@@ -44,7 +44,7 @@ cni:
   oldBinDir: ""
   oldConfDir: ""
 
-# AddressPool, BGPRouter and EgressIP. Helm installs and upgrades these CRDs, and never deletes them.
+# AddressPool, BGPRouter, EgressIP and NodeFirewall. Helm installs and upgrades these CRDs, and never deletes them.
 crds:
   enabled: true
 

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of flows in one response.
 pub const MAX_FLOWS: usize = 2000;
+/// The `direction` of the node firewall's denials.
+pub const NODE_DIRECTION: &str = "node";
 
 /// The flows of one node or of all nodes: denied ones first, then failing ones, then the busiest.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -46,7 +48,7 @@ pub struct Flow {
     pub bytes: [u64; 2],
     /// Bytes per second in both directions, between the last two samples.
     pub bytes_per_second: [f64; 2],
-    /// Set if network policy denied the flow.
+    /// Set if network policy or the node firewall denied the flow.
     pub refused: Option<FlowDenial>,
     /// When the newest connection was opened or the last packet was denied, in Unix milliseconds.
     /// Absent if the kernel has no timestamp for one of the connections.
@@ -58,6 +60,11 @@ pub struct Flow {
 }
 
 impl Flow {
+    /// Returns true if the node firewall has denied the flow, or would have.
+    pub fn is_firewall_denial(&self) -> bool {
+        self.refused.as_ref().is_some_and(|denial| denial.direction == NODE_DIRECTION)
+    }
+
     /// Returns true if connections get no reply although one is expected. UDP may be one-way, so
     /// it only counts for DNS, or if the server has replied before.
     pub fn is_failing(&self) -> bool {
@@ -89,11 +96,11 @@ impl FlowEndpoint {
     }
 }
 
-/// Why and how often network policy denied a flow.
+/// Why and how often a flow was denied.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlowDenial {
-    /// `ingress` or `egress`.
+    /// `ingress` or `egress` for network policy, or [`NODE_DIRECTION`].
     pub direction: String,
     /// The rule that denies the flow, or the applicable policies if none of them allows it.
     pub rule: String,
@@ -101,4 +108,7 @@ pub struct FlowDenial {
     pub packets: u64,
     /// Seconds since the last denied packet.
     pub ago_s: u64,
+    /// True if the packets have passed, because the node firewall is in audit mode.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub audit: bool,
 }

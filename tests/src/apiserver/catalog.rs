@@ -29,10 +29,11 @@ pub struct Resource {
 type Row = (&'static str, &'static str, &'static str, &'static str, bool, bool, bool);
 
 /// All versions of the same group and plural share the same objects.
-const BUILT_IN: [Row; 22] = [
+const BUILT_IN: [Row; 23] = [
     ("weft.io", "v1alpha1", "addresspools", "AddressPool", false, true, true),
     ("weft.io", "v1alpha1", "bgprouters", "BGPRouter", false, true, true),
     ("weft.io", "v1alpha1", "egressips", "EgressIP", false, true, true),
+    ("weft.io", "v1alpha1", "nodefirewalls", "NodeFirewall", false, false, true),
     ("", "v1", "configmaps", "ConfigMap", true, false, false),
     ("", "v1", "endpoints", "Endpoints", true, false, false),
     ("", "v1", "events", "Event", true, false, false),

@@ -154,6 +154,7 @@ fn format_denial(world: &World, drop: &DeniedPacket) -> String {
             denial_reason(world, drop, direction),
         ),
         Cause::Stray => ("stray", "TCP packet of an unknown connection".to_owned()),
+        Cause::NodeFirewall { .. } => ("node", "the node firewall".to_owned()),
     };
     format!("{protocol} from {from} to {to} denied by policy ({direction}): {reason}")
 }

@@ -18,6 +18,7 @@ mod shared;
 pub use crate::dns::DnsConfig;
 pub use handle::EngineHandle;
 pub use ip_blocks::IpBlockPolicies;
+pub use recent_denials::RecentDenials;
 pub use report::{ConntrackStats, PolicyReport};
 pub use shared::PodLookup;
 

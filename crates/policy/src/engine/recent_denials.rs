@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use weft_proto::api::flows::{Flow, FlowDenial, FlowEndpoint};
+use weft_proto::api::flows::{Flow, FlowDenial, FlowEndpoint, NODE_DIRECTION};
 
 use crate::nflog::{Cause, DeniedPacket, protocol_name};
 use crate::state::Direction;
@@ -30,11 +30,16 @@ struct Entry {
 
 /// Recently denied flows, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct RecentDenials(Vec<Entry>);
+pub struct RecentDenials(Vec<Entry>);
 
 impl RecentDenials {
-    pub(super) fn add(&mut self, mut drop: DeniedPacket, now: Instant) {
-        let Cause::Policy(direction) = drop.cause else { return };
+    /// Counts a packet for its flow.
+    pub fn add(&mut self, mut drop: DeniedPacket, now: Instant) {
+        let direction = match drop.cause {
+            Cause::Policy(direction) => direction,
+            Cause::NodeFirewall { .. } => Direction::Ingress,
+            Cause::Stray => return,
+        };
         drop.ports = drop.ports.map(|(_, to)| (0, to));
         let mut entry = match self.0.iter().position(|entry| entry.drop == drop) {
             Some(at) => self.0.remove(at),
@@ -52,7 +57,7 @@ impl RecentDenials {
     }
 
     /// Returns the recently denied flows, newest first. Pod names are not filled in.
-    pub(super) fn list(
+    pub fn list(
         &mut self,
         now: Instant,
         rule_for: impl Fn(&DeniedPacket, Direction) -> String,
@@ -61,7 +66,11 @@ impl RecentDenials {
         let flow = |entry: &mut Entry| {
             let Entry { drop, direction, packets, last, .. } = *entry;
             let (_, rule) = entry.rule.get_or_insert_with(|| (now, rule_for(&drop, direction)));
-            let direction = if direction == Direction::Ingress { "ingress" } else { "egress" };
+            let direction = match (drop.cause, direction) {
+                (Cause::NodeFirewall { .. }, _) => NODE_DIRECTION,
+                (_, Direction::Ingress) => "ingress",
+                (_, Direction::Egress) => "egress",
+            };
             let port = drop.ports.map(|(_, to)| to);
             Flow {
                 from: FlowEndpoint { address: Some(drop.from), ..FlowEndpoint::default() },
@@ -72,6 +81,7 @@ impl RecentDenials {
                     rule: rule.clone(),
                     packets,
                     ago_s: now.duration_since(last).as_secs(),
+                    audit: drop.cause == Cause::NodeFirewall { is_audit: true },
                 }),
                 ..Flow::default()
             }

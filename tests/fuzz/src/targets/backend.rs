@@ -108,6 +108,7 @@ impl StatusBackend for CountingBackend {
             services: None,
             load_balancer: None,
             multicast: None,
+            firewall: None,
             canary: None,
             awaited_checks: Vec::new(),
             table_repairs: [].into(),

@@ -27,6 +27,7 @@ const TOPICS: &[(&str, &[&str])] = &[
     ("Service proxy", &["weft_service"]),
     ("Load balancer", &["weft_virtual_ip", "weft_address_pool", "weft_bgp"]),
     ("Multicast", &["weft_multicast"]),
+    ("Node firewall", &["weft_firewall"]),
     ("Flows", &["weft_flow"]),
     ("Agent", &["weft_kubernetes", "weft_api", "process_"]),
     ("Weave Net", &["weave"]),
@@ -65,6 +66,7 @@ fn render_all_metrics() -> String {
     status.encryption = Some(EncryptionStatus { mode: "prefer".into(), peers: 1, encrypted: 1 });
     status.services = Some(Default::default());
     status.multicast = Some(Default::default());
+    status.firewall = Some(Default::default());
     let check = CanaryCheck {
         path: PodPath::Local,
         peer: None,
