@@ -1,0 +1,359 @@
+//! Reads the NodeFirewall objects, from the API server or from a file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::Value;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use weft_config::{Config, text_encoding};
+use weft_host::{aligned_timer, machine};
+use weft_kube::manifest::parse_manifest;
+use weft_kube::objects::{AddressedNode, Labels, Object, Selector};
+use weft_kube::protected::parse_service_ip;
+use weft_kube::watch::{
+    Collection, Failure, ListProgress, ObservedClient, Update, Watched, list_and_watch,
+};
+
+use crate::spec::{self, Documents, Selection};
+
+const COLLECTION_PATH: &str = "/apis/weft.io/v1alpha1/nodefirewalls";
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A changed file is read again after this time, because its writer may not have finished.
+const FILE_SETTLING_DELAY: Duration = Duration::from_millis(300);
+/// Changes of the objects are collected for this long. Otherwise a node would open between the deletion
+/// of an object and the creation of its replacement.
+const BATCH_DELAY: Duration = Duration::from_secs(2);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the Nodes stay watched after a command, or after the last object is deleted.
+const NODE_WATCH_LINGER: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NodeInfo {
+    pub labels: Labels,
+    pub addresses: Vec<IpAddr>,
+}
+
+/// What has been read.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Snapshot {
+    /// `None` until the objects have been read.
+    pub documents: Option<Documents>,
+    /// `None` while the Nodes are not listed. Empty if the objects do not come from the API server.
+    pub nodes: Option<BTreeMap<String, NodeInfo>>,
+    /// Why the API server does not provide the objects. Other conditions report an outage.
+    pub refusal: Option<String>,
+    pub file_error: Option<String>,
+    /// The number of the last refresh that has ended.
+    refreshed: u64,
+}
+
+impl Snapshot {
+    pub(crate) fn has_documents(&self) -> bool {
+        self.documents.as_ref().is_some_and(|all| !all.is_empty())
+    }
+
+    pub(crate) fn node_addresses(&self) -> Option<BTreeSet<IpAddr>> {
+        Some(self.nodes.as_ref()?.values().flat_map(|node| &node.addresses).copied().collect())
+    }
+
+    /// Returns the rules for a node, or `None` while they cannot be known.
+    pub(crate) fn select(&self, node_name: &str) -> Result<Option<Selection>> {
+        if let Some(error) = &self.file_error {
+            return Err(anyhow!("{error}"));
+        }
+        let Some(documents) = &self.documents else { return Ok(None) };
+        match &self.nodes {
+            _ if documents.is_empty() => Ok(Some(Selection::default())),
+            None => Ok(None),
+            Some(nodes) if nodes.is_empty() => {
+                let labels = Labels::from([(HOSTNAME_LABEL.to_owned(), node_name.to_owned())]);
+                let selection = spec::select(documents, &labels, |_| true)?;
+                ensure!(
+                    !selection.rules.is_off(),
+                    "no object selects {HOSTNAME_LABEL}={node_name}"
+                );
+                Ok(Some(selection))
+            }
+            Some(nodes) => {
+                let Some(own) = nodes.get(node_name) else { return Ok(None) };
+                let selects_a_node =
+                    |selector: &Selector| nodes.values().any(|node| selector.matches(&node.labels));
+                spec::select(documents, &own.labels, selects_a_node).map(Some)
+            }
+        }
+    }
+}
+
+/// The part of a [`Snapshot`] that the watch of the objects provides.
+#[derive(Clone, Default, PartialEq)]
+struct Listing {
+    documents: Option<Documents>,
+    refusal: Option<String>,
+}
+
+pub(crate) enum Origin {
+    None,
+    File(PathBuf),
+    ApiServer(ObservedClient),
+}
+
+pub(crate) struct Source {
+    pub origin: Origin,
+    pub snapshot: watch::Sender<Snapshot>,
+    /// Counts the requests to read the objects again.
+    refreshes: watch::Sender<u64>,
+}
+
+impl Source {
+    pub(crate) fn new(config: &Config, api: Option<ObservedClient>) -> Self {
+        let origin = match (&config.firewall_file, api) {
+            (Some(path), _) => Origin::File(path.clone()),
+            (None, Some(api)) if !config.kubernetes.is_external => Origin::ApiServer(api),
+            _ => Origin::None,
+        };
+        let snapshot = Snapshot {
+            documents: matches!(origin, Origin::None).then(Documents::new),
+            nodes: (!matches!(origin, Origin::ApiServer(_))).then(BTreeMap::new),
+            ..Snapshot::default()
+        };
+        Self { origin, snapshot: watch::Sender::new(snapshot), refreshes: watch::Sender::default() }
+    }
+
+    /// Keeps the snapshot up to date. Never returns.
+    pub(crate) async fn run(&self) {
+        match &self.origin {
+            Origin::None => std::future::pending().await,
+            Origin::File(path) => self.poll_file(path).await,
+            Origin::ApiServer(api) => {
+                tokio::join!(self.watch_objects(api), self.watch_nodes_while_needed(api));
+            }
+        }
+    }
+
+    /// Reads the objects again, so that a command sees a change that was made just before it.
+    pub(crate) async fn refresh(&self) -> Result<()> {
+        if matches!(self.origin, Origin::None) {
+            return Ok(());
+        }
+        self.refreshes.send_modify(|count| *count += 1);
+        let (number, mut snapshots) = (*self.refreshes.borrow(), self.snapshot.subscribe());
+        let is_done =
+            |snapshot: &Snapshot| snapshot.refreshed >= number && snapshot.nodes.is_some();
+        let result = timeout(REFRESH_TIMEOUT, snapshots.wait_for(is_done)).await;
+        result.map(drop).context("its API server has not listed the NodeFirewalls and the Nodes")
+    }
+
+    async fn poll_file(&self, path: &Path) {
+        let read = || async {
+            let path = path.to_owned();
+            let result = machine::blocking(move || read_file(&path)).await;
+            result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        };
+        let (mut refreshes, mut known) = (self.refreshes.subscribe(), None);
+        loop {
+            let number = *refreshes.borrow_and_update();
+            let contents = read().await;
+            if known.as_ref() != Some(&contents) {
+                tokio::time::sleep(FILE_SETTLING_DELAY).await;
+                if read().await != contents {
+                    continue;
+                }
+                let parsed = contents
+                    .clone()
+                    .map_err(|why| anyhow!(why))
+                    .and_then(|bytes| parse_file(&bytes));
+                self.snapshot.send_modify(|snapshot| {
+                    snapshot.file_error =
+                        parsed.as_ref().err().map(|why| format!("{}: {why:#}", path.display()));
+                    snapshot.documents = parsed.ok();
+                });
+                known = Some(contents);
+            }
+            self.snapshot.send_if_modified(|snapshot| replace(&mut snapshot.refreshed, number));
+            tokio::select! {
+                () = aligned_timer::wait(FILE_POLL_INTERVAL) => {}
+                _ = refreshes.changed() => {}
+            }
+        }
+    }
+
+    async fn watch_objects(&self, api: &ObservedClient) {
+        let mut refreshes = self.refreshes.subscribe();
+        loop {
+            let number = *refreshes.borrow_and_update();
+            let (mut mirror, (sender, results)) =
+                (Mirror::default(), watch::channel(Listing::default()));
+            let apply = |update: Update<Object<Value>>| {
+                let refusal = update.failure().and_then(describe_refusal);
+                let documents = mirror.apply(update, |object| object.spec);
+                if refusal.is_some() || documents.is_some() {
+                    sender.send_if_modified(|listing| {
+                        let documents = documents.or_else(|| listing.documents.clone());
+                        replace(listing, Listing { documents, refusal })
+                    });
+                }
+            };
+            tokio::select! {
+                () = follow(api, COLLECTION_PATH, apply) => {}
+                () = self.publish_objects(results, number) => {}
+                _ = refreshes.changed() => {}
+            }
+        }
+    }
+
+    /// Publishes the first list at once, and later changes in batches.
+    async fn publish_objects(&self, mut results: watch::Receiver<Listing>, refresh: u64) {
+        let mut delay = Duration::ZERO;
+        while results.changed().await.is_ok() {
+            tokio::time::sleep(delay).await;
+            delay = BATCH_DELAY;
+            let Listing { documents, refusal } = results.borrow_and_update().clone();
+            self.snapshot.send_modify(|snapshot| {
+                snapshot.refreshed = refresh;
+                snapshot.refusal = refusal;
+                snapshot.documents = documents.or(snapshot.documents.take());
+            });
+        }
+    }
+
+    async fn watch_nodes_while_needed(&self, api: &ObservedClient) {
+        let (mut snapshots, mut refreshes) =
+            (self.snapshot.subscribe(), self.refreshes.subscribe());
+        loop {
+            wait_for_demand(&mut snapshots, &mut refreshes).await;
+            let mut mirror = Mirror::default();
+            let apply = |update| {
+                if let Some(nodes) = mirror.apply(update, describe_node) {
+                    self.snapshot
+                        .send_if_modified(|snapshot| replace(&mut snapshot.nodes, Some(nodes)));
+                }
+            };
+            let demand_ended = async {
+                while timeout(NODE_WATCH_LINGER, wait_for_demand(&mut snapshots, &mut refreshes))
+                    .await
+                    .is_ok()
+                {
+                    let _ = snapshots.wait_for(|snapshot| !snapshot.has_documents()).await;
+                }
+            };
+            tokio::select! {
+                () = follow(api, "/api/v1/nodes", apply) => {}
+                () = demand_ended => {}
+            }
+            self.snapshot.send_modify(|snapshot| snapshot.nodes = None);
+        }
+    }
+}
+
+/// Waits until there is an object or a command.
+async fn wait_for_demand(
+    snapshots: &mut watch::Receiver<Snapshot>,
+    refreshes: &mut watch::Receiver<u64>,
+) {
+    tokio::select! {
+        _ = snapshots.wait_for(Snapshot::has_documents) => {}
+        _ = refreshes.changed() => {}
+    }
+}
+
+/// Returns true if the value has changed.
+fn replace<T: PartialEq>(target: &mut T, value: T) -> bool {
+    std::mem::replace(target, value) != *target
+}
+
+fn describe_refusal(failure: &Failure) -> Option<String> {
+    match failure {
+        Failure::Absent => {
+            Some("the CRD of NodeFirewalls is missing: apply deploy/crds.yaml".into())
+        }
+        Failure::Forbidden(_) => Some(
+            "the agent may not read NodeFirewalls: apply the ClusterRole in deploy/daemonset.yaml"
+                .into(),
+        ),
+        _ => None,
+    }
+}
+
+fn describe_node(node: AddressedNode) -> NodeInfo {
+    let addresses =
+        node.status.addresses.iter().filter_map(|entry| parse_service_ip(&entry.address));
+    NodeInfo { addresses: addresses.collect(), labels: node.metadata.labels }
+}
+
+async fn follow<T: Watched>(
+    api: &ObservedClient,
+    path: &'static str,
+    mut apply: impl FnMut(Update<T>),
+) {
+    let (sender, mut updates) = mpsc::channel(1);
+    let receive = async {
+        while let Some(update) = updates.recv().await {
+            apply(update);
+        }
+    };
+    tokio::join!(
+        list_and_watch(api.clone(), Collection::paged(path), sender, |update| update),
+        receive
+    );
+}
+
+/// The objects of a watch, by name.
+struct Mirror<T> {
+    objects: BTreeMap<String, T>,
+    progress: ListProgress,
+    /// Whether the next complete state must be published, even if no object has changed.
+    is_due: bool,
+}
+
+impl<T> Default for Mirror<T> {
+    fn default() -> Self {
+        Self { objects: BTreeMap::new(), progress: ListProgress::default(), is_due: true }
+    }
+}
+
+impl<T: Clone + PartialEq> Mirror<T> {
+    /// Returns all objects after a change, or when the watch has recovered. Never returns a partial list.
+    fn apply<Spec: Default, Status: Default>(
+        &mut self,
+        update: Update<Object<Spec, Status>>,
+        convert: fn(Object<Spec, Status>) -> T,
+    ) -> Option<BTreeMap<String, T>> {
+        let is_partial = matches!(update, Update::Begin(_) | Update::Items(_) | Update::Failed(_));
+        self.is_due |= is_partial;
+        for (name, object) in
+            self.progress.changes(update, self.objects.keys(), |object| object.metadata.key())
+        {
+            let value = object.map(convert);
+            self.is_due |= self.objects.get(&name) != value.as_ref();
+            match value {
+                Some(value) => self.objects.insert(name, value),
+                None => self.objects.remove(&name),
+            };
+        }
+        let is_complete = self.progress.has_completed && !is_partial;
+        (is_complete && std::mem::take(&mut self.is_due)).then(|| self.objects.clone())
+    }
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>> {
+    // Opening a FIFO would block.
+    ensure!(path.metadata()?.is_file(), "it is not a regular file");
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    ensure!(bytes.len() as u64 <= MAX_FILE_BYTES, "it is larger than 1 MiB");
+    Ok(bytes)
+}
+
+pub(crate) fn parse_file(bytes: &[u8]) -> Result<Documents> {
+    let decoded = text_encoding::decode(bytes);
+    ensure!(!decoded.malformed, "the text is not valid {}", decoded.encoding);
+    spec::read_documents(parse_manifest(&decoded.text).map_err(|why| anyhow!(why))?)
+}

@@ -1,0 +1,215 @@
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+use weft_netlink::route::Link;
+use weft_proto::api::firewall::FirewallMode;
+
+use crate::cluster::Cluster;
+use crate::filter::{Filter, Packet};
+use crate::host::Host;
+use crate::probation::{Evidence, Phase, Probation};
+use crate::rules::{Loss, Rules};
+use crate::source::parse_file;
+use crate::spec::{Documents, select};
+use crate::usage::Usage;
+use crate::{UsageReport, suggest};
+
+const NO_PORTS: &BTreeSet<u16> = &BTreeSet::new();
+const MINUTE: Duration = Duration::from_secs(60);
+const NODE: [u8; 4] = [192, 0, 2, 1];
+
+fn add_up(documents: &Documents) -> anyhow::Result<Rules> {
+    Ok(select(documents, &Default::default(), |_| true)?.rules)
+}
+
+fn try_parse(mut spec: Value) -> anyhow::Result<Rules> {
+    spec.as_object_mut().unwrap().entry("mode").or_insert(json!("Enforce"));
+    add_up(&[("default".to_owned(), spec)].into())
+}
+
+fn parse(spec: Value) -> Rules {
+    try_parse(spec).unwrap()
+}
+
+fn host() -> Host {
+    Host { addresses: [(NODE.into(), "eth0".to_owned())].into(), ..Host::default() }
+}
+
+fn syn(client: u8, port: u16) -> Packet {
+    Packet { protocol: 6, to: (NODE, port).into(), from: IpAddr::from([10, 0, 0, client]) }
+}
+
+fn admits(rules: &Rules, packet: Packet) -> bool {
+    Filter::new(rules, &Cluster::default(), &host()).admit(packet, String::new).is_some()
+}
+
+#[test]
+fn errors_name_the_field_and_the_fix() {
+    let ranges = Vec::from_iter((1..300).map(|port| format!("{port}-400")));
+    for (spec, expected) in [
+        (json!({"mode": "enforce"}), "Audit or Enforce"),
+        (json!({"adminfrom": []}), "unknown field `adminfrom`"),
+        (json!({"nodeSelector": {"role": "edge"}}), "nodeSelector: unknown field `role`"),
+        (json!({"adminFrom": "10.0.0.1"}), "must be a list"),
+        (json!({"adminFrom": ["10.0.0.5/2"]}), "write 0.0.0.0/2 or 10.0.0.5"),
+        (json!({"adminPorts": [0]}), "adminPorts[0]"),
+        (json!({"trustedInterfaces": ["*"]}), "not an interface name"),
+        (json!({"trustedInterfaces": ["wg+"]}), "ends with `*`"),
+        (json!({"allow": [{}]}), "need `ports`"),
+        (json!({"allow": [{"protocol": 112, "ports": [1]}]}), "must not have"),
+        (json!({"allow": [{"protocol": "VRRP"}]}), "or a number"),
+        (json!({"allow": [{"ports": [80, 65536]}]}), "allow[0]: ports[1]"),
+        (json!({"allow": [{"ports": ["90-80"]}]}), "ends before"),
+        (json!({"allow": [{"ports": [80], "from": []}]}), "`from` is empty"),
+        (json!({"allow": [{"ports": [80], "from": ["::1"], "to": ["10.0.0.1"]}]}), "IP family"),
+        (json!({"allow": [{"ports": ranges}]}), "more than 256"),
+    ] {
+        let error = format!("{:#}", try_parse(spec).unwrap_err());
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_second_object_neither_ends_enforcement_nor_opens_the_administration_ports() {
+    let first = json!({"mode": "Enforce", "adminFrom": ["10.0.0.1"]});
+    let second = json!({"mode": "Audit", "allow": [{"ports": [80]}]});
+    let rules = add_up(&[("a".to_owned(), first), ("b".to_owned(), second)].into()).unwrap();
+    assert_eq!(rules.mode, FirewallMode::Enforce);
+    let verdicts = [syn(1, 22), syn(2, 22), syn(2, 80)].map(|packet| admits(&rules, packet));
+    assert_eq!(verdicts, [true, false, true]);
+}
+
+#[test]
+fn changes_are_classified_by_what_they_lose() {
+    let allow = |ports: &str| json!({"allow": [{"ports": [ports]}]});
+    let vpn =
+        json!({"trustedInterfaces": ["wg0"], "allow": [{"protocol": "UDP", "ports": [51820]}]});
+    for (old, new, loss) in [
+        (json!({"mode": "Audit"}), json!({}), Loss::AdminAccess),
+        (allow("80"), json!({"mode": "Audit"}), Loss::Nothing),
+        (allow("80"), allow("70-90"), Loss::Nothing),
+        (allow("70-90"), allow("80"), Loss::OtherAccess),
+        (allow("20-30"), json!({}), Loss::AdminAccess),
+        (json!({"adminFrom": ["10.0.0.1"]}), json!({"adminFrom": ["10.0.0.0/8"]}), Loss::Nothing),
+        (json!({}), json!({"adminFrom": ["0.0.0.0/0"]}), Loss::AdminAccess),
+        (json!({"adminPorts": [2222]}), allow("2222"), Loss::AdminAccess),
+        (json!({"trustedInterfaces": ["wg0"]}), json!({}), Loss::AdminAccess),
+        // talos#13926
+        (vpn, json!({"trustedInterfaces": ["wg0"]}), Loss::AdminAccess),
+    ] {
+        assert_eq!(parse(old.clone()).compare(&parse(new), NO_PORTS), loss, "{old}");
+    }
+}
+
+fn confirmed(rules: &Rules) -> Probation {
+    let (mut probation, now) = (Probation::default(), Instant::now());
+    probation.request(rules, NO_PORTS);
+    probation.start_trial(now, MINUTE);
+    probation.confirm(now);
+    probation
+}
+
+#[test]
+fn expired_rules_stay_rejected_across_a_restart_until_the_request_changes() {
+    let (wide, narrow) = (parse(json!({"allow": [{"ports": [80]}]})), parse(json!({})));
+    let (mut probation, now) = (confirmed(&wide), Instant::now());
+    probation.request(&narrow, NO_PORTS);
+    assert_eq!(probation.phase, Phase::Ready);
+    probation.start_automatic_trial(now);
+    assert_eq!(probation.in_force(), &narrow);
+    let restarted = Probation { stored: probation.stored.clone(), ..Probation::default() };
+    probation.take_evidence(&Evidence::ConnectionsWork(wide.digest()), now);
+    probation.take_evidence(&Evidence::ConnectionsWork(narrow.digest()), now + 2 * MINUTE);
+    for mut probation in [probation, restarted] {
+        probation.request(&narrow, NO_PORTS);
+        assert_eq!((probation.phase, probation.in_force()), (Phase::Held, &wide));
+        probation.request(&wide, NO_PORTS);
+        assert_eq!(probation.stored, confirmed(&wide).stored);
+    }
+}
+
+#[test]
+fn a_confirmation_does_not_apply_to_a_later_edit() {
+    let (old, now) = (parse(json!({})), Instant::now());
+    let mut probation = confirmed(&old);
+    probation.request(&parse(json!({"adminFrom": ["10.0.0.1"]})), NO_PORTS);
+    assert_eq!(probation.needed_evidence(), None);
+    probation.start_trial(now, MINUTE);
+    assert_eq!(probation.needed_evidence(), None);
+    probation.request(&parse(json!({"adminFrom": []})), NO_PORTS);
+    probation.confirm(now);
+    assert_eq!(probation.in_force(), &old);
+}
+
+#[test]
+fn a_suggestion_opens_public_ports_to_all_and_no_sensitive_port() {
+    let documents = Documents::from([("on".to_owned(), json!({"mode": "Audit", "adminFrom": []}))]);
+    let (cluster, host, mut usage) = (Cluster::default(), host(), Usage::default());
+    let filter = Filter::new(&add_up(&documents).unwrap(), &cluster, &host);
+    let suggest_for = |usage: &Usage| {
+        let node =
+            UsageReport { is_audited: true, documents: documents.clone(), usage: usage.clone() };
+        add_up(&parse_file(suggest(&[node]).as_bytes()).unwrap()).unwrap()
+    };
+    [syn(1, 22), syn(1, 2379)].into_iter().for_each(|packet| usage.record(packet, &filter));
+    assert_eq!(suggest_for(&usage), parse(json!({"adminFrom": []})));
+    (1..100).for_each(|client| usage.record(syn(client, 443), &filter));
+    usage.record(syn(1, 9100), &filter);
+    let allow = json!([{"ports": [443]}, {"ports": [9100], "from": ["10.0.0.1"]}]);
+    assert_eq!(suggest_for(&usage), parse(json!({"adminFrom": [], "allow": allow})));
+    (1..5000).for_each(|port| usage.record(syn(1, port), &filter));
+    assert!(usage.is_truncated && usage.servers.len() == 1024);
+}
+
+#[test]
+fn only_the_bridges_of_engines_without_a_nic_are_private() {
+    for (name, port_kind, is_private) in [
+        ("docker0", "veth", true),
+        ("br-0123456789ab", "veth", true),
+        ("virbr0", "tun", true),
+        ("virbr0", "", false),
+        ("br-wan", "veth", false),
+    ] {
+        let bridge = Link { index: 1, name: name.into(), kind: "bridge".into(), ..Link::default() };
+        let port = Link { index: 2, master: Some(1), kind: port_kind.into(), ..Link::default() };
+        let host = Host::from_links(&[bridge, port], &[]);
+        assert_eq!(host.private_bridges.contains(name), is_private, "{name}");
+    }
+}
+
+fn any_rules() -> impl Strategy<Value = Rules> {
+    let cidr = || prop::sample::select(vec!["10.0.0.0/30", "10.0.0.2/31", "10.0.0.3", "::/0"]);
+    let rule = (21..25, 0..3, cidr())
+        .prop_map(|(first, more, from)| json!({"ports": [format!("{first}-{}", first + more)], "from": [from]}));
+    (cidr(), prop::collection::vec(rule, 0..3))
+        .prop_map(|(admin, allow)| parse(json!({"adminFrom": [admin], "allow": allow})))
+}
+
+proptest! {
+    #[test]
+    fn no_change_loses_more_than_its_class_says(old in any_rules(), new in any_rules()) {
+        for packet in (0..5).flat_map(|client| (20..28).map(move |port| syn(client, port))) {
+            if admits(&old, packet) && !admits(&new, packet) {
+                let least = if packet.to.port() == 22 { Loss::AdminAccess } else { Loss::OtherAccess };
+                prop_assert!(old.compare(&new, NO_PORTS) >= least);
+            }
+        }
+    }
+
+    #[test]
+    fn any_text_is_accepted_or_gets_a_short_error(text in "[-0-9a-f:./*é ]{0,12}|.{500}") {
+        for spec in [
+            json!({"adminFrom": [text]}),
+            json!({"trustedInterfaces": [text]}),
+            json!({"allow": [{"ports": [text]}]}),
+            json!({"allow": [{"protocol": text}]}),
+            json!({&text: 1}),
+        ] {
+            let error = try_parse(spec).err().map(|error| format!("{error:#}"));
+            prop_assert!(error.unwrap_or_default().chars().count() < 250);
+        }
+    }
+}
