@@ -8,6 +8,7 @@ use weft_balancer::Balancer;
 use weft_config::Config;
 use weft_diagnose::canary::Canary;
 use weft_diagnose::ui::WebUi;
+use weft_firewall::Firewall;
 use weft_multicast::Multicast;
 use weft_names::Names;
 use weft_pods::cni::CleanupReport;
@@ -39,8 +40,8 @@ pub(crate) type Features = Vec<Arc<dyn Feature>>;
 type Remove = fn(&Config, &mut CleanupReport) -> Result<()>;
 
 /// How `agent cleanup` removes each feature.
-pub(crate) const REMOVERS: [Remove; 4] =
-    [remove_service_proxy, remove_flow_history, remove_multicast, remove_balancer];
+pub(crate) const REMOVERS: [Remove; 5] =
+    [remove_service_proxy, remove_flow_history, remove_multicast, remove_balancer, remove_firewall];
 
 impl Feature for ServiceProxy {
     fn fill_status(&self, status: &mut Status) {
@@ -135,6 +136,27 @@ fn remove_balancer(config: &Config, report: &mut CleanupReport) -> Result<()> {
     }
     if weft_balancer::remove(config)? {
         report.removed.push("nftables tables of the load balancer".to_owned());
+    }
+    Ok(())
+}
+
+impl Feature for Firewall {
+    fn fill_status(&self, status: &mut Status) {
+        status.firewall = self.status();
+    }
+
+    fn conditions(&self) -> Vec<Condition> {
+        self.status().and_then(|status| status.problem).into_iter().collect()
+    }
+
+    fn stop(&self) {
+        self.stop();
+    }
+}
+
+fn remove_firewall(config: &Config, report: &mut CleanupReport) -> Result<()> {
+    if weft_firewall::remove(config)? {
+        report.removed.push("nftables table of the node firewall".to_owned());
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Starts all components of the daemon, then waits for a signal or a reason to restart.
 //!
-//! The order is: directories, overlap checks, token, sockets, identity, Kubernetes, data plane,
+//! The order is: directories, firewall, overlap checks, token, sockets, identity, Kubernetes, data plane,
 //! policy, mesh, encryption, consensus, leases, HTTP. This way, a problem that the operator must
 //! fix stops the startup where it is detected, instead of surfacing later as a failure of another
 //! component.
@@ -136,6 +136,9 @@ async fn serve(mut config: Config) -> Result<StopReason> {
         check_kubernetes(&config)?;
     }
     open_state(&config)?;
+    if let Err(error) = weft_firewall::restore(&config) {
+        tracing::warn!("cannot restore the node firewall yet: {error:#}");
+    }
     if !autodetect::complete_config(&mut config, kube.as_ref(), stop.wait()).await? {
         return Ok(StopReason::Signal);
     }

@@ -65,7 +65,7 @@ impl Wiring {
     }
 
     pub(super) fn start_diagnostics(
-        &self,
+        &mut self,
         pods: &Pods,
         overlay: &Overlay,
         optional: &OptionalFeatures,
@@ -95,10 +95,12 @@ impl Wiring {
                 }
             }),
             multicast: optional.multicast.clone(),
+            firewall: optional.firewall.clone(),
             canary: optional.canary.clone(),
             sessions: Sessions::default(),
         });
         weft_diagnose::serve(&diagnostics);
+        self.tasks.add(weft_diagnose::firewall::confirm_changes(diagnostics.clone()));
         diagnostics
     }
 
@@ -119,6 +121,7 @@ impl Wiring {
             policy: self.policy.clone(),
             probes: overlay.probes.clone(),
             multicast: optional.multicast.clone(),
+            firewall: optional.firewall.clone(),
             canary: optional.canary.clone(),
             conditions: self.conditions.clone(),
         }));

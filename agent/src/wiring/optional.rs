@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use tokio::sync::watch;
 use weft_balancer::{Balancer, BalancerInputs};
+use weft_dataplane::balancer_traffic::BalancerTraffic;
 use weft_dataplane::virtual_ip_probes::VirtualIpProbes;
 use weft_diagnose::canary::{Canary, CanaryInputs};
+use weft_firewall::{ClusterObserver, Firewall};
 use weft_kube::services::ServiceCatalog;
 use weft_mesh::net::PeerNet;
 use weft_multicast::{Multicast, MulticastInputs};
@@ -26,6 +29,7 @@ pub(super) struct OptionalFeatures {
     pub multicast: Option<Multicast>,
     pub names: Arc<Names>,
     pub canary: Arc<Canary>,
+    pub firewall: Arc<Firewall>,
 }
 
 impl OptionalFeatures {
@@ -36,6 +40,7 @@ impl OptionalFeatures {
             self.multicast.clone().map(|multicast| Arc::new(multicast) as Arc<dyn Feature>),
             Some(self.names.clone() as Arc<dyn Feature>),
             Some(self.canary.clone() as Arc<dyn Feature>),
+            Some(self.firewall.clone() as Arc<dyn Feature>),
         ];
         all.into_iter().flatten().collect()
     }
@@ -79,6 +84,20 @@ impl Wiring {
             is_migrating: self.previous_cni.is_some(),
         };
         Canary::start(inputs, &mut self.tasks)
+    }
+
+    fn start_firewall(&mut self, overlay: &Overlay, balancer: Option<&Balancer>) -> Arc<Firewall> {
+        let no_traffic = || watch::Sender::new(Some(BalancerTraffic::default())).subscribe();
+        let observer = ClusterObserver {
+            config: self.config.clone(),
+            kube: self.kube(),
+            mesh: self.mesh.clone(),
+            consensus: self.consensus.clone(),
+            addresses: overlay.addresses.clone(),
+            balancer: balancer.map_or_else(no_traffic, Balancer::watch_traffic),
+            is_migrating: self.previous_cni.is_some(),
+        };
+        Firewall::start(observer, self.dataplane.clone(), &mut self.tasks)
     }
 
     /// Starts the service proxy and the load balancer, and the watches that they share.
@@ -150,6 +169,7 @@ impl Wiring {
         }
         self.tasks.add(protected.run(self.mesh.watch()));
         Ok(OptionalFeatures {
+            firewall: self.start_firewall(overlay, balancer.as_deref()),
             services,
             balancer,
             multicast,

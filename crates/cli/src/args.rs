@@ -50,9 +50,14 @@ pub(crate) fn command() -> Command {
             with_config_flags(sub, |var| CLIENT_VARS.contains(&var))
         })
     });
-    command = command.mut_subcommand("network", |network| {
-        network.mut_subcommands(|sub| with_config_flags(sub, |var| CLIENT_VARS.contains(&var)))
-    });
+    for name in ["network", "firewall"] {
+        command = command.mut_subcommand(name, |group| {
+            group.mut_subcommands(|sub| {
+                let vars = if sub.get_name() == "off" { &["STATE_DIR"] } else { CLIENT_VARS };
+                with_config_flags(sub, |var| vars.contains(&var))
+            })
+        });
+    }
     for name in FULL_CONFIG_COMMANDS {
         command = command
             .mut_subcommand(name, |sub| with_config_flags(sub, |_| true).after_help(CONFIG_HELP));

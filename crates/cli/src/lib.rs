@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use nix::sys::signal::{SigSet, Signal};
 use serde_json::json;
 use weft_commands::terminal::format_help;
-use weft_commands::{Cli, Cmd, EX_USAGE, PolicyCmd};
+use weft_commands::{Cli, Cmd, EX_USAGE, FirewallCmd, PolicyCmd};
 use weft_config::{Config, ConfigErrors, Env, Flags, LogFormat, ProcessEnv, VARS};
 use weft_diagnose::report::LogWriter;
 use weft_pods::cni::CleanupReport;
@@ -88,6 +88,10 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
                 init_log(&config);
                 into_exit_code(load_balancer::api_vip(args))
             }
+            Err(errors) => report_config_errors(&errors),
+        },
+        Some(Cmd::Firewall { action: FirewallCmd::Off }) => match Config::parse(env, flags) {
+            Ok(config) => into_exit_code(diagnose::firewall::turn_off(&config)),
             Err(errors) => report_config_errors(&errors),
         },
         Some(Cmd::Preflight(args)) => preflight::preflight(&args, env, flags),
@@ -182,6 +186,7 @@ fn run_client_command(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Forget { targets, output } => {
             into_exit_code(remote::forget(client, &targets, output.output))
         }
+        Cmd::Firewall { action } => diagnose::firewall::run(client, &action),
         Cmd::Network { action } => into_exit_code(networks::run(client, action)),
         Cmd::Grow { range, dry_run, output } => {
             into_exit_code(remote::grow(client, &range, dry_run, output.output))

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
+use crate::firewall::FirewallCmd;
 use crate::options::*;
 use crate::preflight::PreflightArgs;
 
@@ -148,6 +149,11 @@ pub enum Cmd {
     Policy {
         #[command(subcommand)]
         ask: PolicyCmd,
+    },
+    /// Suggest, apply and confirm the firewall of the nodes
+    Firewall {
+        #[command(subcommand)]
+        action: FirewallCmd,
     },
     /// List, create and remove named networks for containers
     Network {
@@ -377,7 +383,9 @@ impl Cmd {
     /// own progress.
     pub fn progress_message(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Status { all: true, .. } => "querying the agents of all nodes",
+            Self::Status { all: true, .. } | Self::Firewall { .. } => {
+                "querying the agents of all nodes"
+            }
             Self::Status { .. } | Self::Ps { .. } | Self::Services(_) => "querying the agent",
             Self::Flows(args) if !args.follow => "collecting flows",
             Self::Test(_) => "testing connectivity",
@@ -412,6 +420,10 @@ impl Cmd {
             Self::Network { action } => {
                 matches!(action, NetworkCmd::Ls { .. } | NetworkCmd::Names { .. })
             }
+            Self::Firewall { action } => matches!(
+                action,
+                FirewallCmd::Status { .. } | FirewallCmd::Suggest { .. } | FirewallCmd::Check(_)
+            ),
             Self::Takeover { check, dry_run, .. } => *check || *dry_run,
             _ => false,
         }

@@ -16,7 +16,7 @@ pub const FLOW_COLUMNS: [&str; 10] = [
     "SENT/S",
     "RECEIVED/S",
 ];
-const VERDICTS: [&str; 4] = ["ALLOWED", "DENIED", "UNANSWERED", "-"];
+const VERDICTS: [&str; 5] = ["ALLOWED", "AUDITED", "DENIED", "UNANSWERED", "-"];
 /// Separates columns. No cell contains it.
 const GAP: &str = "  ";
 /// The longest verdict and a gap.

@@ -8,7 +8,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
         "Diagnose",
         &["preflight", "test", "trace", "policy", "capture", "explain", "log-level", "report"],
     ),
-    ("Change the cluster", &["takeover", "grow", "network", "rmpeer", "recover"]),
+    ("Change the cluster", &["takeover", "firewall", "grow", "network", "rmpeer", "recover"]),
     ("Manage a node", &["run", "connect", "forget", "api-vip", "cleanup"]),
     ("Other", &["import-metallb", "lab", "completion", "version"]),
 ];

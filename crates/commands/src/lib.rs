@@ -5,6 +5,8 @@
 #[allow(missing_docs, reason = "clap would show the comments as help")]
 mod commands;
 pub mod files;
+#[allow(missing_docs, reason = "clap would show the comments as help")]
+mod firewall;
 pub mod flow_layout;
 pub mod helm_values;
 pub mod help;
@@ -18,6 +20,7 @@ pub mod terminal;
 mod ticker;
 
 pub use commands::*;
+pub use firewall::*;
 pub use options::*;
 pub use preflight::*;
 pub use ticker::Ticker;

@@ -33,11 +33,13 @@ pub enum Verdict {
     /// The connections work
     #[value(alias = "forwarded")]
     Allowed,
-    /// Network policy denied them
+    /// Network policy or the node firewall denied them
     #[value(alias = "dropped")]
     Denied,
     /// They got no reply
     Unanswered,
+    /// The node firewall would deny them, but is in audit mode
+    Audited,
 }
 
 /// Output format.

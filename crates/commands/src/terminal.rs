@@ -82,9 +82,8 @@ fn color_line(line: &str) -> Option<String> {
 fn verdict_color(word: &str) -> Option<AnsiColor> {
     match word {
         "OK" | "ok" | "PASSED" | "PASSES" | "ALLOWED" | "allowed" => Some(AnsiColor::Green),
-        "DEGRADED" | "WARNING" | "UNKNOWN" | "UNANSWERED" | "no answer" | "silent" | "!" | "?" => {
-            Some(AnsiColor::Yellow)
-        }
+        "DEGRADED" | "WARNING" | "UNKNOWN" | "UNANSWERED" | "AUDITED" | "no answer" | "silent"
+        | "!" | "?" => Some(AnsiColor::Yellow),
         "BROKEN" | "FAILED" | "FAILING" | "STOP" | "STOPPED" | "DENIED" | "denied" | "REFUSED"
         | "unreachable" => Some(AnsiColor::Red),
         _ => None,

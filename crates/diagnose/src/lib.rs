@@ -12,6 +12,7 @@ pub mod canary;
 pub mod capture;
 pub mod destination;
 mod explain;
+pub mod firewall;
 pub mod flows;
 pub mod inbound;
 #[doc(hidden)]
@@ -91,6 +92,8 @@ pub struct Diagnostics {
     pub rerouting: destination::ReroutingLookup,
     /// `None` if multicast is off.
     pub multicast: Option<weft_multicast::Multicast>,
+    /// The node firewall.
+    pub firewall: Arc<weft_firewall::Firewall>,
     /// Opens connections as a pod does.
     pub canary: Arc<canary::Canary>,
     /// The commands in progress.

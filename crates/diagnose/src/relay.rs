@@ -127,6 +127,9 @@ async fn execute(
         Request::InboundDeliveries(connections) => {
             json(&inbound::probe::read_deliveries(diagnostics, connections).await?)
         }
+        Request::Firewall(command) => {
+            diagnostics.firewall.execute(command).await.map_err(|error| format!("{error:#}"))
+        }
         Request::TraceHop(flow) => json(&trace::trace_hop(diagnostics, flow).await?),
         Request::TraceWatch(flow, seconds) => {
             json(&trace::watch(diagnostics, flow, seconds).await?)

@@ -48,6 +48,8 @@ pub enum Request {
     InboundProbe(SocketAddr),
     /// The response is an [`inbound::probe::Deliveries`].
     InboundDeliveries(inbound::probe::Connections),
+    /// A step of `agent firewall`.
+    Firewall(weft_firewall::Command),
     /// The response is a [`trace::Hop`].
     TraceHop(trace::Flow),
     /// Watches the flow for the given number of seconds. The response is a list of [`trace::Step`].

@@ -62,11 +62,11 @@ impl Invocation {
                 ("flows", "--node") | ("flows" | "trace", "-n" | "--namespace") => {
                     parsed.arguments.push(word.clone());
                 }
-                ("policy" | "import-metallb", "-f" | "--filename")
+                ("policy" | "firewall" | "import-metallb", "-f" | "--filename")
                 | ("preflight", "-f" | "--values") => {
                     parsed.files.push(take_value());
                 }
-                ("policy" | "import-metallb", "-R" | "--recursive") => {
+                ("policy" | "firewall" | "import-metallb", "-R" | "--recursive") => {
                     parsed.is_recursive = attached != Some("false");
                     // `-Rf DIRECTORY` combines two flags.
                     match attached

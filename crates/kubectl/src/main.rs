@@ -9,6 +9,7 @@ mod arguments;
 mod completion;
 mod definition;
 mod exec;
+mod firewall;
 mod kubectl;
 mod preflight;
 mod run;
@@ -18,8 +19,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use anyhow::{Result, anyhow, bail};
-use weft_commands::Cmd;
 use weft_commands::terminal::print_stderr;
+use weft_commands::{Cmd, FirewallCmd};
 
 use arguments::Invocation;
 use definition::Parsed;
@@ -54,6 +55,14 @@ fn dispatch() -> Result<u8> {
         Parsed::Remote(Some(Cmd::Preflight(args))) => preflight::run(&invocation, &args),
         Parsed::Remote(None) if invocation.command == "preflight" => {
             bail!("invalid options for preflight: see `kubectl weft preflight --help`")
+        }
+        Parsed::Remote(Some(Cmd::Firewall { action: FirewallCmd::Apply(args) })) => {
+            firewall::apply(&invocation, &args)
+        }
+        Parsed::Remote(Some(Cmd::Firewall { action: FirewallCmd::Off }))
+            if invocation.node.is_none() =>
+        {
+            bail!("`firewall off` needs --node; for all nodes, delete the NodeFirewall")
         }
         Parsed::Remote(command) => {
             invocation.assign_namespace()?;

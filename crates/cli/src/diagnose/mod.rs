@@ -3,6 +3,7 @@
 mod capture;
 mod denials;
 pub(crate) mod endpoints;
+pub(crate) mod firewall;
 mod inbound;
 mod policy_explain;
 mod report;

@@ -112,7 +112,7 @@ fn run(client: &Client, args: &TraceArgs) -> anyhow::Result<ExitCode> {
             let more = if args.watch.is_some() {
                 ""
             } else if from.node.is_none() {
-                " Firewalls and the network outside the nodes were not checked: see `agent test --to`."
+                " Other firewalls and the network outside the nodes were not checked: see `agent test --to`."
             } else {
                 " --watch also shows firewalls and kube-proxy's rules."
             };
@@ -183,10 +183,16 @@ fn trace_from_outside(
     let (from, to) = (flow.from, SocketAddr::new(flow.to, flow.port));
     let query = InboundQuery { from: Some(from), to, protocol: protocol.to_owned() };
     let path: Option<InboundPath> = look_up(client, &Request::InboundPath(query))?;
+    if path.is_none()
+        && watch.is_none()
+        && let Some(route) = inbound::predict_to_node(client, flow)?
+    {
+        return Ok(route);
+    }
     let path = path.with_context(|| {
         format!(
             "{from} is not a reachable pod or node; a client outside the cluster can be traced only \
-             to a Service's port on a LoadBalancer IP of weft, a NodePort or a host port"
+             to a Service's port on a LoadBalancer IP of weft, a NodePort, a host port, or a node with a NodeFirewall"
         )
     })?;
     if watch.is_some() {

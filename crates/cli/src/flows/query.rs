@@ -26,7 +26,7 @@ pub(super) fn fetch(
             url_encode(pattern),
             url_encode(args.node.as_deref().unwrap_or_default()),
             args.all,
-            args.refused || args.verdict == [Verdict::Denied],
+            args.refused || matches!(args.verdict[..], [Verdict::Denied | Verdict::Audited]),
             port.map(|port| format!("&port={port}")).unwrap_or_default(),
         )))
     };
@@ -70,8 +70,8 @@ fn matches_filter_flags(args: &FlowsArgs, filter: &Filter, flow: &Flow) -> bool 
 
 /// Returns a flow's verdict, or `None` while its first reply may still be in flight.
 pub(super) fn verdict_of(flow: &Flow) -> Option<Verdict> {
-    if flow.refused.is_some() {
-        Some(Verdict::Denied)
+    if let Some(denial) = &flow.refused {
+        Some(if denial.audit { Verdict::Audited } else { Verdict::Denied })
     } else if flow.is_failing() {
         Some(Verdict::Unanswered)
     } else {
@@ -88,5 +88,6 @@ pub(super) fn verdict_label(verdict: Verdict) -> &'static str {
         Verdict::Allowed => "ALLOWED",
         Verdict::Denied => "DENIED",
         Verdict::Unanswered => "UNANSWERED",
+        Verdict::Audited => "AUDITED",
     }
 }

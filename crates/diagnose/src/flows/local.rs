@@ -8,6 +8,7 @@ use weft_api::messages::Selection;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_dataplane::{DataplaneHandle, Flows as FastFlows};
+use weft_firewall::Firewall;
 use weft_host::machine;
 use weft_host::text::pluralize;
 use weft_mesh::MeshHandle;
@@ -49,6 +50,7 @@ pub(crate) struct LocalFlows {
     pub(crate) dataplane: DataplaneHandle,
     pub(crate) policy: Option<EngineHandle>,
     pub(crate) multicast: Option<Multicast>,
+    pub(crate) firewall: Arc<Firewall>,
     pub(crate) canary: Arc<Canary>,
     pub(crate) reader: Reader,
 }
@@ -78,11 +80,12 @@ impl LocalFlows {
                     );
                 }
             }
-            flows.retain(is_listed);
-            let now_ms = machine::now_ms();
-            for Flow { refused, latest_ms, .. } in &mut flows {
-                *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
-            }
+        }
+        flows.extend(self.firewall.flows().await);
+        flows.retain(is_listed);
+        let now_ms = machine::now_ms();
+        for Flow { refused, latest_ms, .. } in &mut flows {
+            *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
         }
         if !selection.refused {
             let reader = &self.reader;

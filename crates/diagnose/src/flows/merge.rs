@@ -72,7 +72,12 @@ pub(crate) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
 pub(super) fn sort_flows(flows: Vec<Flow>) -> Vec<Flow> {
     let mut sorted = BTreeMap::new();
     for (index, flow) in flows.into_iter().enumerate() {
-        let ago = (flow.refused.is_none(), flow.refused.as_ref().map(|denial| denial.ago_s));
+        // Port scans must not crowd out the denials of network policy.
+        let ago = (
+            flow.refused.is_none(),
+            flow.is_firewall_denial(),
+            flow.refused.as_ref().map(|denial| denial.ago_s),
+        );
         let rate = flow.bytes_per_second.iter().sum::<f64>() as u64;
         let bytes = flow.bytes[0].saturating_add(flow.bytes[1]);
         sorted.insert((ago, !flow.is_failing(), !rate, !bytes, index), flow);

@@ -50,7 +50,7 @@ pub struct Flow {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Step {
     /// `device`, `network`, `policy`, `route`, `path`, `port`, `service`, `egress`, `group` or `seen`. For an
-    /// outside client also `arrive`, `ranges`, `forward` or `reply`.
+    /// outside client also `arrive`, `firewall`, `ranges`, `forward` or `reply`.
     pub step: String,
     /// False if the step blocks the packet.
     pub passes: bool,

@@ -72,6 +72,8 @@ pub struct WebUiInputs {
     pub probes: Arc<ProbeDriver>,
     /// `None` if multicast is off.
     pub multicast: Option<weft_multicast::Multicast>,
+    /// The node firewall.
+    pub firewall: Arc<weft_firewall::Firewall>,
     /// Its connections are not shown as flows.
     pub canary: Arc<Canary>,
     /// Where a failure of the flow history is reported.
@@ -109,6 +111,7 @@ impl WebUi {
             status,
             probes,
             multicast,
+            firewall,
             canary,
             conditions,
         } = inputs;
@@ -129,6 +132,7 @@ impl WebUi {
             dataplane,
             policy,
             multicast,
+            firewall,
             reader: Reader::default(),
         };
         let (me, state) = (mesh.me(), UiState::default());

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use weft_api::messages::StepError;
 use weft_diagnose::inbound::path::{InboundPath, Leg};
 use weft_diagnose::trace::{Flow, REPLY_ROUTE_PREFIX, Step};
+use weft_firewall::{Command, Decision, Packet};
 
 use super::{MAX_ENDPOINTS, Route, measure_path, trace_hops};
 use crate::client::Client;
+use crate::diagnose::firewall::Replies;
 
 /// The probe results of the tunnels, by their first and last node.
 type MeasuredPaths = BTreeMap<(String, String), Vec<Step>>;
@@ -15,6 +18,16 @@ type MeasuredPaths = BTreeMap<(String, String), Vec<Step>>;
 /// Traces the flow to each endpoint, and returns the route with the worst result.
 pub(super) fn predict(client: &Client, path: &InboundPath, flow: Flow) -> Result<Route> {
     let mut prediction = path.predict(flow.from);
+    // The node firewall admits all ports of LoadBalancer IPs.
+    if !path.is_virtual_ip() {
+        let nodes = Vec::from_iter(path.receivers().into_iter().cloned());
+        let Replies { answers, mut errors } = ask_firewalls(client, &nodes, flow)?;
+        errors.retain(|_, error| *error != StepError::Unsupported);
+        prediction.steps.extend(answers.into_values().flatten().map(firewall_step));
+        prediction.steps.extend(
+            errors.iter().map(|(node, why)| Step::unknown("firewall", format!("{node}: {why}"))),
+        );
+    }
     if prediction.steps.iter().any(|step| !step.passes) {
         prediction.legs.clear();
     }
@@ -37,6 +50,29 @@ pub(super) fn predict(client: &Client, path: &InboundPath, flow: Flow) -> Result
     }
     route.stages.insert(0, ("the entry to the cluster".to_owned(), prediction.steps));
     Ok(route)
+}
+
+/// Traces the flow to a node's own port. Returns `None` unless a node with a firewall has the address.
+pub(super) fn predict_to_node(client: &Client, flow: Flow) -> Result<Option<Route>> {
+    let mut answers = ask_firewalls(client, &[], flow)?.answers.into_iter();
+    Ok(answers.find_map(|(node, decision)| {
+        let step = firewall_step(decision.filter(|decision| decision.is_for_node)?);
+        Some(Route { stages: vec![(node, vec![step])], ..Route::default() })
+    }))
+}
+
+fn ask_firewalls(
+    client: &Client,
+    nodes: &[String],
+    flow: Flow,
+) -> Result<Replies<Option<Decision>>> {
+    let packet =
+        Packet { protocol: flow.protocol, to: (flow.to, flow.port).into(), from: flow.from };
+    Replies::ask(client, nodes, Command::Evaluate(packet))
+}
+
+fn firewall_step(decision: Decision) -> Step {
+    Step::new("firewall", decision.passes, decision.message)
 }
 
 fn trace_leg(
