@@ -110,7 +110,7 @@ cache=${WEFT_CACHE:-$HOME/.cache/weft}
 missing_trees=()
 need_tree() { [ -d "$cache/$1" ] || missing_trees+=("$1"); }
 case $purpose in
-test) need_tree firewalls && need_tree daemons ;;
+test) need_tree firewalls && need_tree daemons && need_tree ssh ;;
 apps) need_tree apps ;;
 esac
 [ -n "${missing[*]}${missing_trees[*]}" ] || exit 0
@@ -161,6 +161,7 @@ for tree in "${missing_trees[@]}"; do
     # Their dependencies include polkit, without which firewalld is simpler to run.
     firewalls) packages="firewalld ufw" ;;
     daemons) packages=$(with_dependencies bird2 frr avahi-daemon) ;;
+    ssh) packages=$(with_dependencies openssh-server openssh-client) ;;
     apps) packages=$(with_dependencies redis-server nginx wrk postgresql) ;;
     esac
     mkdir -p "$cache"

@@ -49,6 +49,8 @@ pub struct Builder {
     start: bool,
     wait: bool,
     kubernetes: bool,
+    separate_api_address: bool,
+    firewall: bool,
 }
 
 impl Cluster {
@@ -65,6 +67,8 @@ impl Cluster {
             start: true,
             wait: true,
             kubernetes: false,
+            separate_api_address: false,
+            firewall: crate::env::number("WEFT_TEST_FIREWALL") == Some(1),
         }
     }
 
@@ -208,7 +212,44 @@ impl Cluster {
     }
 }
 
+impl Cluster {
+    /// Returns the nodes' `NODE_FIREWALL_FILE`, which [`Builder::firewall`] sets without Kubernetes.
+    pub fn firewall_file(&self) -> PathBuf {
+        self.directory().join("firewall.yaml")
+    }
+
+    fn install_firewall(&mut self) -> Result<()> {
+        let object = &manifest::documents("tests/fixtures/firewall/default.yaml")?[0];
+        let file = self.firewall_file();
+        std::fs::write(&file, object.to_string())?;
+        self.api.as_ref().map(|api| api.put(object)).transpose()?;
+        for node in &mut self.nodes {
+            let spec = node.spec_mut();
+            if self.api.is_none() {
+                spec.env.push(("NODE_FIREWALL_FILE".to_owned(), file.display().to_string()));
+            }
+            std::fs::create_dir_all(spec.state_dir())?;
+            let state =
+                std::fs::read_to_string(manifest::path("tests/fixtures/firewall/state.json"))?;
+            std::fs::write(spec.state_dir().join("firewall.json"), state.trim())?;
+        }
+        Ok(())
+    }
+}
+
 impl Builder {
+    /// Gives the API server another address than the gateway, because the node firewall trusts it.
+    pub fn separate_api_address(mut self) -> Self {
+        self.separate_api_address = true;
+        self
+    }
+
+    /// Makes the nodes enforce the NodeFirewall `default` from their first start.
+    pub fn firewall(mut self) -> Self {
+        self.firewall = true;
+        self
+    }
+
     /// Sets the number of nodes.
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = nodes;
@@ -299,7 +340,7 @@ impl Builder {
         limit_ephemeral_ports(&cluster.underlay())?;
         let kubeconfig = cluster.entry.directory.join("kubeconfig");
         if self.kubernetes {
-            let api = start_api_server(&cluster.plan)?;
+            let api = start_api_server(&cluster.plan, self.separate_api_address || self.firewall)?;
             api.write_kubeconfig(&kubeconfig)?;
             cluster.api = Some(api);
         }
@@ -330,6 +371,9 @@ impl Builder {
             let underlay = Netns::named(&cluster.plan.underlay);
             cluster.nodes.push(Node::new(node.clone(), name.clone(), underlay, shim.clone(), spec));
         }
+        if self.firewall {
+            cluster.install_firewall()?;
+        }
         if self.start {
             for node in &mut cluster.nodes {
                 node.start()?;
@@ -344,10 +388,16 @@ impl Builder {
 
 /// Starts an API server on the underlay, with a Node object for each node. It enforces the RBAC
 /// rules of the manifest.
-fn start_api_server(plan: &Topology) -> Result<ApiServer> {
+fn start_api_server(plan: &Topology, has_own_address: bool) -> Result<ApiServer> {
+    let mut address = plan.gateway;
+    if has_own_address {
+        address = plan.base.hosts().nth(8).context("the underlay is too small")?;
+        Netns::named(&plan.underlay)
+            .ip(&format!("addr add {address} dev br0 preferred_lft 0\n"))?;
+    }
     let api = ApiServer::builder()
         .netns(&Netns::named(&plan.underlay))
-        .address((plan.gateway, 0).into())
+        .address((address, 0).into())
         .token("a token for tests only")
         .rbac(&manifest::documents("deploy/daemonset.yaml")?)?
         .start()?;

@@ -35,6 +35,7 @@ mod external_host;
 mod fast_path;
 mod faults;
 mod files;
+mod firewall;
 mod fixed_addresses;
 mod flow_history;
 mod footprint;

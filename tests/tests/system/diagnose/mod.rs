@@ -49,7 +49,7 @@ fn start_confined(builder: Builder) -> Result<Cluster> {
 /// The result of a CLI command.
 pub(crate) struct CommandOutput {
     pub code: Option<i32>,
-    stdout: Vec<u8>,
+    pub(crate) stdout: Vec<u8>,
     /// Standard output and standard error.
     pub text: String,
     elapsed: Duration,

@@ -1,0 +1,84 @@
+//! Observe, suggest, enforce.
+
+use std::collections::BTreeSet;
+
+use anyhow::ensure;
+use serde_json::json;
+use weft_proto::api::firewall::FirewallMode;
+use weft_proto::api::flows::Flows;
+use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
+
+use super::lab::*;
+use crate::diagnose::{run_agent, wait_for_output};
+
+#[test]
+fn audit_mode_flows_and_trace_report_exactly_what_enforcement_drops() -> Result {
+    let lab = Lab::start(1)?;
+    let _pod = start_with_host_port(lab.node(1), 8080)?;
+    let mut spec = json!({"mode": "Audit", "adminFrom": [STRANGER[1]], "allow": [
+        {"ports": ["80-81"]}, {"ports": [8080], "from": [STRANGER[0]]},
+    ]});
+    let [ipv4, ipv6] = lab.addresses(1);
+    let denied = BTreeSet::from([(ipv4, 22), (ipv4, 82), (ipv6, 82), (ipv6, 8080)]);
+    lab.put(spec.clone())?;
+    wait_confirmed(lab.node(1), FirewallMode::Audit)?;
+    for verdict in ["audited", "denied"] {
+        for (from, to) in STRANGER.into_iter().zip([ipv4, ipv6]) {
+            for port in [22, 81, 82, 8080] {
+                let is_dropped = verdict == "denied" && denied.contains(&(to, port));
+                let check = if is_dropped { ensure_filtered } else { wait_open };
+                check(&lab.stranger, (to, port).into())?;
+                let trace = format!("trace {from} {to} {port}");
+                wait_for_output(lab.node(1), &trace, is_dropped.into(), &["node firewall"])?;
+            }
+        }
+        wait_until(&format!("the {verdict} flows"), WAIT_TIMEOUT, || {
+            let output = run_agent(lab.node(1), &format!("flows --verdict {verdict} -o json"))?;
+            let Flows { flows, .. } = serde_json::from_slice(&output.stdout)?;
+            let listed =
+                BTreeSet::from_iter(flows.iter().filter_map(|it| it.to.address.zip(it.to.port)));
+            ensure!(listed == denied, "{listed:?}");
+            Ok(true)
+        })?;
+        wait_for_output(lab.node(1), "flows", 0, &[&verdict.to_uppercase(), "node firewall"])?;
+        spec["mode"] = json!("Enforce");
+        lab.enforce(spec.clone())?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_suggestion_allows_only_the_connections_that_completed() -> Result {
+    let mut lab = Lab::start_from(Cluster::builder().nodes(1).firewall())?;
+    let _server = EchoServer::start(&lab.node(1).netns(), "node")?;
+    let _pod = start_with_host_port(lab.node(1), 8080)?;
+    lab.put(json!({"mode": "Audit", "allow": [{"ports": [443]}]}))?;
+    wait_confirmed(lab.node(1), FirewallMode::Audit)?;
+    let (closed, udp, tcp) =
+        (lab.port(23), lab.port(ECHO_PORT), (lab.addresses(1)[1], 8080).into());
+    let use_servers = |lab: &Lab| {
+        lab.stranger.run(|| Connection::open(Transport::Udp, udp, WAIT_TIMEOUT)?.request())??;
+        wait_reply(&lab.stranger, tcp)
+    };
+    wait_open(&lab.stranger, closed)?;
+    let file = lab.node(1).spec().state_dir().join("firewall-audit.json");
+    wait_until("the audit file", WAIT_TIMEOUT, || {
+        use_servers(&lab)?;
+        let text = std::fs::read_to_string(&file)?;
+        Ok(STRANGER.iter().all(|client| text.contains(client)))
+    })?;
+    lab.node(1).exec(&["conntrack", "-F"])?;
+    lab.cluster.node_mut(1).restart()?;
+
+    let suggestion = run_agent(lab.node(1), "firewall suggest")?;
+    println!("{}", suggestion.text);
+    ensure!(suggestion.text.matches("# observed").count() == 2);
+    std::fs::write(lab.cluster.firewall_file(), suggestion.stdout)?;
+    lab.expect("check", 0, &["OK"])?;
+    apply_and_confirm(lab.node(1))?;
+    use_servers(&lab)?;
+    wait_open(&lab.stranger, lab.port(443))?;
+    ensure!(!file.exists());
+    [closed, udp, lab.port(8080)].into_iter().try_for_each(|to| ensure_filtered(&lab.stranger, to))
+}
