@@ -114,7 +114,7 @@ check-suites:
 
 # Short names for `make test SUITE=…`.
 smoke stress sim soak e2e-upgrade pictures reference upgrade-fixture \
-bench-components bench-load-balancer bench-memory bench-multicast bench-names bench-ui:
+bench-components bench-firewall bench-load-balancer bench-memory bench-multicast bench-names bench-ui:
 	+@bash tests/suite run $@
 test-%:
 	+@bash tests/suite run $*
@@ -181,7 +181,7 @@ run-smoke:
 run-in-vm: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf \
     nf_conntrack_netlink nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq \
     nft_nat nft_numgen nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 \
-    nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6 $(MODULES)
+    nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6 nft_socket $(MODULES)
 run-in-vm: TEST_BINARIES ?= system
 run-in-vm: test-setup
 	@bash tests/setup.sh vm

@@ -4,6 +4,7 @@ mod bridge_parity;
 mod differential;
 mod driver;
 mod faults;
+mod firewall;
 mod host_daemons;
 mod hosts;
 mod names;

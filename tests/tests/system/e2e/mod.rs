@@ -13,6 +13,7 @@ mod disruptions;
 mod domain_names;
 mod every_feature;
 mod external_host;
+mod firewall;
 mod fixed_addresses;
 mod full_stack;
 mod helm;

@@ -16,6 +16,7 @@ use super::model::{Feature, Model, Policy, Workload};
 use super::objects::{self, EGRESS_IP, service_ips};
 use super::testbed::{OUTSIDE, Testbed, container_name, pod_name};
 use crate::diagnose::run_agent;
+use crate::firewall::lab::{has_table, wait_filtered};
 use crate::service_proxy::lab::PROBE_TIMEOUT;
 
 /// Below the ephemeral ports, which other sockets may hold.
@@ -231,6 +232,24 @@ pub(super) fn wait_for_traffic(testbed: &Testbed, before: &Model, model: &Model)
     })?;
     ensure!(leak.is_none(), "a pod has left without its egress IP: {leak:?}");
     Ok(is_right)
+}
+
+/// Waits until a distant host gets no answer from any node, or else until no node has a firewall.
+pub(super) fn wait_for_firewall(testbed: &Testbed, model: &Model) -> Result {
+    for number in model.running_nodes() {
+        let node = testbed.lab.cluster.node(number);
+        let is_on = model.has(Feature::Firewall);
+        wait_until("the firewall's table", CONDITION_TIMEOUT, || {
+            Ok(has_table(&node.netns())? == is_on)
+        })?;
+        if is_on {
+            wait_filtered(
+                &testbed.surroundings.distant_host,
+                (node.plan.address, ECHO_PORT).into(),
+            )?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits until `agent trace` agrees with the packets, for the newest pod in both directions.

@@ -55,7 +55,7 @@ fn run_step(testbed: &mut Testbed, step: Step, before: &Model, after: &Model) ->
     if check::wait_for_traffic(testbed, before, after)? {
         check::wait_for_trace(testbed, after)?;
     }
-    Ok(())
+    check::wait_for_firewall(testbed, after)
 }
 
 #[test]

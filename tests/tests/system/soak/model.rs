@@ -19,15 +19,17 @@ pub(super) enum Feature {
     FirstPacket,
     FlowHistory,
     Multicast,
+    Firewall,
 }
 
 impl Feature {
-    pub(super) const ALL: [Self; 5] = [
+    pub(super) const ALL: [Self; 6] = [
         Self::ServiceProxy,
         Self::LoadBalancer,
         Self::FirstPacket,
         Self::FlowHistory,
         Self::Multicast,
+        Self::Firewall,
     ];
 }
 

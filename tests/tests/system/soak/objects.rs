@@ -25,12 +25,13 @@ pub(super) fn environment(model: &Model) -> Vec<(String, String)> {
             Feature::FirstPacket => ("FAST_PATH", "first-packet", "auto"),
             Feature::FlowHistory => ("FLOW_HISTORY", "on", "off"),
             Feature::Multicast => ("MULTICAST", "all", ""),
+            Feature::Firewall => return None,
         };
-        (name.to_owned(), if model.has(feature) { on } else { off }.to_owned())
+        Some((name.to_owned(), if model.has(feature) { on } else { off }.to_owned()))
     };
     let simulated =
         model.environment.variable().map(|(name, value)| (name.to_owned(), value.to_owned()));
-    Feature::ALL.into_iter().map(setting).chain(simulated).collect()
+    Feature::ALL.into_iter().filter_map(setting).chain(simulated).collect()
 }
 
 /// Returns the ClusterIP and the load balancer IP of a workload's Service.

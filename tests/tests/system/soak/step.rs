@@ -9,18 +9,20 @@ use super::model::{
 const MIN_PODS: usize = 4;
 const MAX_PODS: usize = 7;
 /// The commands for `nft` that damage the rules. Those for a missing table do nothing.
-const DAMAGE: [&str; 13] = [
+const DAMAGE: [&str; 15] = [
     "flush ruleset",
     "flush table inet weft",
     "delete table inet weft",
     "delete table inet weft-policy",
     "flush table inet weft-services",
+    "flush table inet weft-firewall",
     "delete table ip weft-lb",
     "flush table ip weft-lb",
     "delete table netdev weft-lb",
     "add table inet weft { flags dormant; }",
     "add table inet weft-policy { flags dormant; }",
     "add table inet weft-services { flags dormant; }",
+    "add table inet weft-firewall { flags dormant; }",
     "add table ip weft-lb { flags dormant; }",
     "add table netdev weft-lb { flags dormant; }",
 ];
@@ -34,7 +36,7 @@ pub(super) enum Step {
     DeletePolicy(&'static str),
     SetEgressApp(Option<&'static str>),
     ToggleTenantObject(TenantObject),
-    /// Turns a feature on or off with a rolling restart.
+    /// Turns a feature on or off. All but the firewall need a rolling restart.
     ToggleFeature(Feature),
     ToggleSlowApi,
     RestartAgent {

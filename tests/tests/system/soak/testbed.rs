@@ -18,7 +18,9 @@ use weft_tests::{Result, apiserver};
 use super::model::{Feature, INITIAL_NODES, Model, NAMESPACES, Pod, Workload};
 use super::objects::{self, EGRESS_NAME, POLICY_NAME, TENANT_NAMESPACE};
 use super::step::Step;
+use crate::firewall::lab::apply_and_confirm;
 use crate::load_balancer::environment::Surroundings;
+use crate::load_balancer::lab::resource;
 use crate::networks::{self, Container};
 
 /// The name of the server outside the cluster.
@@ -77,7 +79,16 @@ impl Testbed {
         let server = EchoServer::start(&lab.cluster.underlay(), OUTSIDE)?;
         let surroundings = Surroundings::build(&lab.cluster, &[model.environment])?;
         let (containers, pods) = Default::default();
-        Ok(Self { _outside_server: server, containers, pods, surroundings, lab })
+        let testbed = Self { _outside_server: server, containers, pods, surroundings, lab };
+        if model.has(Feature::Firewall) {
+            testbed.enforce_firewall()?;
+        }
+        Ok(testbed)
+    }
+
+    fn enforce_firewall(&self) -> Result {
+        self.lab.api.put(&resource("NodeFirewall", "default", &json!({"mode": "Enforce"})))?;
+        apply_and_confirm(self.lab.cluster.node(1))
     }
 
     /// Applies a step that leads to `model`.
@@ -121,6 +132,10 @@ impl Testbed {
                 self.roll_out(model)?;
                 self.release_addresses()?;
             }
+            Step::ToggleFeature(Feature::Firewall) if model.has(Feature::Firewall) => {
+                self.enforce_firewall()?;
+            }
+            Step::ToggleFeature(Feature::Firewall) => api.delete("nodefirewalls", "", "default")?,
             Step::ToggleFeature(_) => self.roll_out(model)?,
             Step::ToggleSlowApi if model.is_api_slow => {
                 api.inject(Some(Verb::List), "*", Effect::Delay(LIST_DELAY), None);

@@ -2,6 +2,7 @@
 
 mod access;
 mod costs;
+mod firewall;
 pub(crate) mod flows;
 mod follow;
 mod large;
