@@ -8,6 +8,8 @@ use weft_config::Config;
 use weft_host::files;
 use weft_host::text::{join_first, sanitize};
 use weft_nftables::disabled;
+use weft_nftables::layout::Stage;
+use weft_nftables::table::Table;
 use weft_proto::api::firewall::FirewallMode;
 use weft_proto::api::flows::Flow;
 
@@ -30,10 +32,14 @@ use crate::usage::Usage;
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_NAMED_CONFLICTS: usize = 3;
 
-/// Writes the confirmed rules from the state file. It needs neither the API server nor another node.
+/// Writes the confirmed rules after a boot. It needs neither the API server nor another node.
 pub fn restore(config: &Config) -> Result<()> {
     let State { rules, mut cluster } = open_state(&config.state_dir).get().clone();
     if rules.confirmed.is_off() || config.state_dir.join(OFF_MARKER).exists() {
+        return Ok(());
+    }
+    // An existing table may belong to an agent that is still running.
+    if Table::open(TABLE)?.read_structure()?.has_rules_in(Stage::NodeFirewall.chain()) {
         return Ok(());
     }
     cluster.set_ports(config);

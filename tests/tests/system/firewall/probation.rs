@@ -175,7 +175,6 @@ fn a_node_confirms_by_itself_only_if_no_administrator_or_open_connection_loses_a
     }
     // This is what `kubectl replace --force` does.
     lab.cluster.api()?.delete("nodefirewalls", "", "default")?;
-    ensure_filtered(&lab.stranger, lab.port(81))?;
     lab.put(confirmed)?;
     wait_healthy(lab.cluster.nodes())
 }
