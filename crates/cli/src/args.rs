@@ -23,9 +23,8 @@ const CONFIG_HELP: &str = "Each setting in `agent run --help` can be given as a 
 /// Builds the complete clap command, including the flags that are generated from the variables.
 pub(crate) fn command() -> Command {
     let mut command = with_config_flags(with_command_groups(Cli::command()), |_| true).after_help(
-        "`agent COMMAND --help` lists a command's options, and `agent run --help` the\n\
-         daemon's settings. Without a command, `agent` runs the daemon, unless it is on\n\
-         a terminal and nothing is configured.",
+        "Each command has its own --help; `agent run --help` lists the daemon's settings.\n\
+         Without a command, `agent` is `agent run`, except unconfigured on a terminal.",
     );
     let clients = [
         "status",

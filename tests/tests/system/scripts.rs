@@ -17,8 +17,9 @@ impl MockMachine {
     fn new(tools: &[(&str, &str)]) -> Result<Self> {
         let own = Self(TempDir::new());
         // The mock of apt-get downloads no packages that `tests/setup.sh` could unpack here.
-        fs::create_dir_all(own.0.join(".cache/weft/firewalls"))?;
-        fs::create_dir_all(own.0.join(".cache/weft/daemons"))?;
+        for unpacked in ["firewalls", "daemons", "ssh"] {
+            fs::create_dir_all(own.0.join(".cache/weft").join(unpacked))?;
+        }
         let always = [("apt-get", ""), ("sudo", "exec \"$@\""), ("sleep", ""), ("podman", "")];
         for (tool, body) in always.iter().chain(tools) {
             let log_call = format!("echo \"{tool} $*\" >>'{}'", own.0.join("calls").display());

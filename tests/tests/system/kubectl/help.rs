@@ -59,7 +59,7 @@ fn the_plugin_completes_commands_flags_and_values() -> Result {
         ("status -o json i", "ipam :4"),
         ("status ipam ", ":4"),
         ("flows --n", "--node --namespace :4"),
-        ("flows -f --verdict ", "allowed denied unanswered :4"),
+        ("flows -f --verdict ", "allowed denied unanswered audited :4"),
         ("flows --verdict=d", "denied :4"),
         ("grow --kubec", "--kubeconfig :4"),
         ("policy check -f ", ":0"),
