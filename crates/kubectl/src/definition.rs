@@ -13,7 +13,6 @@ Options:
   --node NODE     Use the agent on this node, instead of any ready agent
   -n NAMESPACE    The namespace where weft is installed; by default, search all.
                   After a command with its own -n: that of your workloads
-
 The flags in `kubectl options`, such as --context, work anywhere after `weft`.
 The default command is `status --all`. Each command has its own --help.";
 const COMPLETION_HELP: &str = r#"# kubectl 1.26 and later complete a plugin's arguments in every shell for which
