@@ -7,10 +7,13 @@ use serde_json::json;
 use weft_proto::api::firewall::FirewallMode;
 use weft_proto::api::flows::Flows;
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
+use weft_tests::services::held::HeldConnections;
 use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
 use super::lab::*;
 use crate::diagnose::{run_agent, wait_for_output};
+use crate::load_balancer::egress::{self, EGRESS_IP, outside_servers};
+use crate::load_balancer::lab::{self as balancer, TWIN_IP, VIP, both_families, resource};
 
 #[test]
 fn audit_mode_flows_and_trace_report_exactly_what_enforcement_drops() -> Result {
@@ -81,4 +84,22 @@ fn a_suggestion_allows_only_the_connections_that_completed() -> Result {
     wait_open(&lab.stranger, lab.port(443))?;
     ensure!(!file.exists());
     [closed, udp, lab.port(8080)].into_iter().try_for_each(|to| ensure_filtered(&lab.stranger, to))
+}
+
+#[test]
+fn the_connections_of_the_load_balancer_and_of_its_canary_need_no_rule() -> Result {
+    let lab = balancer::Lab::with_twin()?;
+    let _server = egress::configure(&lab, EGRESS_IP)?;
+    lab.move_to(EGRESS_IP, 1)?;
+    let frontends = [both_families(VIP)?, both_families(TWIN_IP)?].concat();
+    let mut held = HeldConnections::open(&lab.outside(), &frontends, 8)?;
+    held.0.extend(HeldConnections::open(&lab.pods[1].netns(), &outside_servers()?, 4)?.0);
+    let node = lab.node(1);
+    wait_for_output(node, "test", 0, &["canary"])?;
+
+    let suggestion = run_agent(node, "firewall suggest")?;
+    suggestion.assert_output(0, &["kind: NodeFirewall"])?;
+    ensure!(!suggestion.text.contains("# observed"), "{}", suggestion.text);
+    lab.api()?.put(&resource("NodeFirewall", "default", &json!({"mode": "Enforce"})))?;
+    held.survive(|| run_agent(node, "firewall apply")?.assert_output(0, &["enforcing"])).map(drop)
 }
