@@ -54,7 +54,7 @@ fn an_upgrade_installs_the_crds_and_nothing_deletes_them() -> Result {
         deploy(kubectl, options)?;
     }
     kubectl.helm(&["uninstall", "weft", "-n", NAMESPACE])?;
-    ensure!(kubectl.items(&["crd"])?.len() == 3);
+    ensure!(kubectl.items(&["crd"])?.len() == 4);
     kubectl.get(&["addresspool/public"])?;
     deploy(kubectl, "")?;
     let release = kubectl.helm(&["get", "manifest", "weft", "-n", NAMESPACE])?;
