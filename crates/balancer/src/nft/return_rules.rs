@@ -16,7 +16,7 @@ use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
 use weft_nftables::layout::Stage;
-use weft_nftables::layout::signals::EGRESS_ROUTE_MASK;
+use weft_nftables::layout::signals::{EGRESS_ROUTE_MASK, RELAYED_MARK};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, MIN_MTU, POD_GROUP, VXLAN};
 
@@ -128,7 +128,9 @@ impl RuleBuilder<'_> {
     /// Returns the chains that look up a reply's previous hop and go to the chain `next`. They return
     /// to the calling chain if the reply must leave from this node.
     fn find_hop_chains(&self, headers: Headers, next: &str) -> [ChainSpec; 3] {
-        let recalled = self.choose_node_by(self.load_flow(rule(), headers), HOPS);
+        // On a detour, a reply can pass a node that it has already left. The stored hop would make it loop.
+        let direct = rule().lacks_mark(RELAYED_MARK);
+        let recalled = self.choose_node_by(self.load_flow(direct, headers), HOPS);
         let to_owner =
             || self.choose_node_by(self.load_virtual_ip(rule(), headers), OWNERS).goto(next);
         let find = [recalled.goto(&headers.chain("stored-hop")), to_owner()];

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use serde_json::json;
+use weft_proto::names::{RELAY_VNI, VXLAN};
 use weft_tests::apiserver::objects;
 use weft_tests::conditions::CONDITION_TIMEOUT;
 use weft_tests::services::echo::{Connection, Transport};
@@ -73,6 +74,29 @@ fn a_new_connection_reaches_a_pod_although_the_nodes_see_different_endpoints() -
         lab.wait_servers(VIP, &ALL_NODES)
     })
     .map(drop)
+}
+
+/// Requests pass n1, n2 and n3. Replies pass n3, n2, n3 again as the relay, and n1.
+#[test]
+fn replies_of_a_redirected_connection_can_take_a_detour_through_the_pods_node() -> Result {
+    let lab = start_on_n1()?;
+    let [owner, relay] = [lab.node(1).status()?.node.overlay, lab.node(3).status()?.node.overlay];
+    lab.node(1).freeze()?;
+    lab.put_endpoints("c")?;
+    wait_backend_count(&lab, 2, 1)?;
+    // The agents have a detour in only one direction too briefly for a test.
+    lab.node(2).freeze()?;
+    for (owner, relay) in owner.iter().zip(relay) {
+        let route = lab.node(2).exec(&["ip", "route", "get", &relay.to_string()])?;
+        let gateway = route.split(' ').skip_while(|word| *word != "via").nth(1);
+        lab.node(2).netns().ip(&format!(
+            "route replace {owner} encap ip id {RELAY_VNI} dst {} via {} dev {VXLAN} onlink\n",
+            lab.node(3).plan.address,
+            gateway.context("the route has no gateway")?
+        ))?;
+    }
+    assert_eq!(connect_many(&lab)?, "ac");
+    Ok(())
 }
 
 #[test]

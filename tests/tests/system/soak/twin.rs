@@ -26,6 +26,8 @@ use crate::service_proxy::lab::DualIp;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_INTERRUPTION_MS: usize = 5000;
+/// How long each step of a rollout is tested, so that the running agents have applied it.
+const ROLLOUT_STEP: Duration = Duration::from_millis(500);
 
 /// What happens to the owner or to the pod's node.
 #[derive(Debug)]
@@ -56,11 +58,12 @@ impl Twins {
         Ok(failures)
     }
 
-    fn wait_working(&self) -> Result {
+    fn wait_working_after(&self, delay: Duration) -> Result {
+        let start = Instant::now();
         wait_until("both Services to work", CONDITION_TIMEOUT, || {
             let failures = [self.failures(VIP)?, self.failures(TWIN_IP)?];
             ensure!(failures.iter().all(BTreeSet::is_empty), "{failures:?}");
-            Ok(true)
+            Ok(start.elapsed() >= delay)
         })
         .map(drop)
     }
@@ -115,7 +118,7 @@ impl Twins {
                 self.lab.cluster.node_mut(number).kill9()?;
                 for names in ["bc", "Bc", "c", "bc", "bC", "b"] {
                     self.put_endpoints(names)?;
-                    self.wait_working()?;
+                    self.wait_working_after(ROLLOUT_STEP)?;
                 }
                 self.lab.cluster.node_mut(number).start()
             })?,
@@ -127,7 +130,7 @@ impl Twins {
         wait_healthy(self.lab.cluster.nodes())?;
         [VIP, TWIN_IP].into_iter().try_for_each(|ip| self.lab.move_to(ip, 1))?;
         wait_verified(&self.lab, CHECK_COUNT)?;
-        self.wait_working()
+        self.wait_working_after(Duration::ZERO)
     }
 }
 
