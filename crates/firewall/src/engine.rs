@@ -22,9 +22,7 @@ use crate::probation::{Hold, Phase, Probation, StoredRules};
 use crate::rules::Rules;
 use crate::source::Snapshot;
 use crate::spec::Selection;
-use crate::store::{
-    AUDIT_FILE, OFF_MARKER, STATE_FILE, State, Stored, open_state, remove_if_present,
-};
+use crate::store::{AUDIT_FILE, OFF_MARKER, STATE_FILE, State, Stored, open_state};
 use crate::table::{Contents, TABLE, TableWriter};
 use crate::usage::Usage;
 
@@ -61,7 +59,7 @@ pub fn turn_off(config: &Config) -> Result<()> {
 /// Removes the table and the files. Returns whether there was a table.
 pub fn remove(config: &Config) -> Result<bool> {
     for name in [STATE_FILE, AUDIT_FILE, OFF_MARKER] {
-        remove_if_present(&config.state_dir.join(name))
+        files::remove(&config.state_dir.join(name))
             .with_context(|| format!("cannot remove {name}"))?;
     }
     TABLE.remove().context("cannot remove the node firewall")
@@ -180,7 +178,7 @@ impl Engine {
 
     pub(crate) fn remove_off_marker(&mut self) -> Result<()> {
         if self.is_turned_off {
-            remove_if_present(&self.observer.config.state_dir.join(OFF_MARKER))
+            files::remove(&self.observer.config.state_dir.join(OFF_MARKER))
                 .with_context(|| format!("cannot remove {OFF_MARKER}"))?;
             self.read_request();
         }

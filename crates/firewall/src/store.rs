@@ -1,6 +1,5 @@
 //! The firewall's files in `STATE_DIR`.
 
-use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -42,7 +41,7 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Stored<T> {
     pub(crate) fn set(&mut self, value: T) -> Result<()> {
         if value != self.value {
             let result = if value == T::default() {
-                remove_if_present(&self.path)
+                files::remove(&self.path)
             } else {
                 files::replace_json(&self.path, &value)
             };
@@ -55,11 +54,4 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Stored<T> {
 
 pub(crate) fn open_state(state_dir: &Path) -> Stored<State> {
     Stored::open(state_dir.join(STATE_FILE), "the node firewall must be confirmed again")
-}
-
-pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
-    match files::remove(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }

@@ -38,9 +38,12 @@ pub fn replace_with<T>(
     Ok(result)
 }
 
-/// Removes a file.
+/// Removes a file, if it exists.
 pub fn remove(path: &Path) -> io::Result<()> {
-    fs::remove_file(path)
+    match fs::remove_file(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 fn write_and_rename<T>(
@@ -57,10 +60,7 @@ fn write_and_rename<T>(
 }
 
 fn create_new(path: &Path, mode: u32) -> io::Result<File> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    remove(path)?;
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     // Set the exact mode, because the umask may have cleared bits.
     file.set_permissions(Permissions::from_mode(mode))?;

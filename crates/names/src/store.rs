@@ -26,10 +26,7 @@ pub(crate) fn load(path: &Path) -> BTreeMap<NodeId, Records> {
 /// Replaces the file, or removes it if there are no records. Returns its size.
 pub(crate) fn save(path: &Path, peers: &BTreeMap<NodeId, Records>) -> io::Result<usize> {
     if peers.is_empty() {
-        return match files::remove(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(0),
-        };
+        return files::remove(path).map(|()| 0);
     }
     let stored = Vec::from_iter(peers.iter().map(|(node, records)| {
         (node, Vec::from_iter(records.iter().map(|(address, names)| (address, &**names))))

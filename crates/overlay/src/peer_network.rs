@@ -3,7 +3,6 @@
 //! A new node chooses its address once, and stores it. The stored address then acts as `UPLINK`, so
 //! traffic never moves to the default route's interface, even if that one is up first after a boot.
 
-use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,8 +48,7 @@ pub async fn select_uplink(config: &mut Config, peers: &[String]) -> Result<()> 
             files::replace_json(&path, &cidr)
         }
         // An earlier start may have stored an address, and then failed.
-        None => files::remove(&path)
-            .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }),
+        None => files::remove(&path),
     };
     written.with_context(|| format!("cannot write {}; is STATE_DIR writable?", path.display()))
 }

@@ -84,8 +84,7 @@ pub(crate) fn store(config: &Config, kept: Option<&Masquerading>) -> Result<()> 
     let path = config.state_dir.join(MASQUERADE_FILE);
     let written = match kept {
         Some(kept) => files::replace_json(&path, kept),
-        None if path.exists() => files::remove(&path),
-        None => Ok(()),
+        None => files::remove(&path),
     };
     written.with_context(|| format!("cannot write {}", path.display()))
 }

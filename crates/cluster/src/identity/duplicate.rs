@@ -11,7 +11,6 @@
 //! decides what follows from the peers' verdicts.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,10 +46,7 @@ fn save_marker(state_dir: &Path, duplicate: Option<&DuplicateIdentity>) -> std::
     let path = state_dir.join(FILE);
     match duplicate {
         Some(duplicate) => files::replace_json(&path, duplicate),
-        None => match files::remove(&path) {
-            Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
-            _ => Ok(()),
-        },
+        None => files::remove(&path),
     }
 }
 

@@ -96,7 +96,7 @@ impl PendingLeaves {
 
     fn save(&self, commands: &Commands) -> Result<(), BackendError> {
         let result = if commands.is_empty() {
-            files::remove(&self.path).map(drop)
+            files::remove(&self.path)
         } else {
             files::replace_json(&self.path, &commands.keys().collect::<Vec<_>>())
         };
