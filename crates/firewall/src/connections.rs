@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use weft_dataplane::sink_address;
+use weft_dataplane::is_canary_client;
 use weft_host::machine::now_ms;
 use weft_netlink::conntrack::uapi::{
     IPS_ASSURED, IPS_DST_NAT, IPS_SEEN_REPLY, TCP_CONNTRACK_ESTABLISHED,
@@ -14,7 +14,6 @@ use weft_netlink::conntrack::{self, Entry};
 use weft_netlink::route::{self, Link, Route};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
-use weft_proto::Family;
 use weft_proto::api::firewall::FirewallMode;
 use weft_proto::names::BRIDGE;
 
@@ -87,9 +86,10 @@ pub(crate) fn for_each_inbound(
     let mut interfaces = Interfaces::open()?;
     conntrack::dump(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, conntrack::Filter::All, |entry| {
         let packet = first_packet(entry);
-        // The canary tests virtual IPs as if it were an external client.
-        let is_canary = packet.from == sink_address(Family::of(packet.from)).ip();
-        if is_canary || !has_completed(entry, filter.host) || filter.is_from_cluster(packet.from) {
+        if is_canary_client(packet.from)
+            || !has_completed(entry, filter.host)
+            || filter.is_from_cluster(packet.from)
+        {
             return;
         }
         let input = interfaces.toward(packet.from);

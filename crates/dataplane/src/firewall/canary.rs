@@ -41,6 +41,11 @@ pub fn sink_address(family: Family) -> SocketAddr {
     SocketAddr::new(address, HTTPS_PORT)
 }
 
+/// Returns true for the address from which the canary tests virtual IPs, as an external client would.
+pub fn is_canary_client(address: IpAddr) -> bool {
+    address == sink_address(Family::of(address)).ip()
+}
+
 /// Returns the source ports of the probes that have reached a table's sink within the last two seconds.
 pub fn read_sink(netfilter: &mut NetlinkSocket, table: TableId) -> Result<Vec<u16>, NetlinkError> {
     let mut ports = Vec::new();

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, next_change};
-use weft_dataplane::canary_link;
+use weft_dataplane::{canary_link, is_canary_client};
 use weft_host::{lock, machine};
 use weft_netlink::conntrack::Tuple;
 use weft_netlink::packet_socket::PacketSender;
 use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS};
 
-use super::packet::{Probe, is_external_client};
+use super::packet::Probe;
 use super::socket::CanarySocket;
 
 /// Number of addresses whose conntrack entries are still recognized as the canary's.
@@ -43,7 +43,7 @@ impl RecentAddresses {
     /// Returns true if a connection with this original tuple is from or to the canary.
     pub(crate) fn is_probe(&self, Tuple { source, destination, .. }: &Tuple) -> bool {
         [CANARY_PORTS, CANARY_RETRY_PORTS].iter().any(|ports| ports.contains(&source.port()))
-            && (is_external_client(source.ip())
+            && (is_canary_client(source.ip())
                 || lock(&self.0).iter().any(|it| [source.ip(), destination.ip()].contains(it)))
     }
 

@@ -1,11 +1,12 @@
 //! Tells from the nftables trace events of a probe where a node loses it. Performs no I/O.
 
 use serde::{Deserialize, Serialize};
+use weft_dataplane::is_canary_client;
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::render::is_weft_table;
 use weft_proto::api::canary::LossLocation;
 
-use super::packet::{Probe, is_external_client, is_sink};
+use super::packet::{Probe, is_sink};
 use crate::nftrace::Event;
 
 /// How much a trace on one node says about a loss, from least to most.
@@ -155,7 +156,7 @@ impl Explainer<'_> {
     /// Returns true for the load balancer's handling of a probe to a virtual IP. It applies DNAT, and drops
     /// each packet that it has copied.
     fn is_forwarded_by(&self, event: &Event) -> bool {
-        is_external_client(self.probe.from) && event.table.ends_with(tables::BALANCER)
+        is_canary_client(self.probe.from) && event.table.ends_with(tables::BALANCER)
     }
 
     /// Explains a packet that no nftables rule has dropped or redirected.
@@ -244,7 +245,7 @@ impl Explainer<'_> {
             )
         } else {
             let list = event.list_command();
-            let traffic = if is_external_client(self.probe.from) {
+            let traffic = if is_canary_client(self.probe.from) {
                 format!("the traffic of {}", self.probe.to.ip())
             } else {
                 "pod traffic".to_owned()

@@ -37,11 +37,6 @@ pub(super) fn is_sink(to: SocketAddr) -> bool {
     to == sink_address(Family::of(to.ip()))
 }
 
-/// Returns true for the source address of the probes through a virtual IP.
-pub(super) fn is_external_client(address: IpAddr) -> bool {
-    address == sink_address(Family::of(address)).ip()
-}
-
 /// A connection attempt from a canary, without its source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Probe {
