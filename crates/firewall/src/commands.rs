@@ -85,7 +85,7 @@ pub(crate) fn execute(engine: &mut Engine, command: Command) -> Result<Value> {
         Command::HasNewConnection => return Ok(json!(has_new_connection(engine)?)),
         Command::ReportUsage => return Ok(json!(report_usage(engine)?)),
         Command::Evaluate(packet) => return Ok(json!(evaluate(engine, packet)?)),
-        Command::Status => {}
+        Command::Status => return Ok(json!(report::status(engine))),
         Command::StartTrial(seconds) => start_trial(engine, Duration::from_secs(seconds))?,
         // After an error, the rules on probation may never have been in force.
         Command::Confirm if engine.error.is_some() => {}
@@ -192,15 +192,16 @@ fn report_usage(engine: &mut Engine) -> Result<UsageReport> {
 
 fn evaluate(engine: &Engine, packet: Packet) -> Result<Option<Decision>> {
     let filter = engine.filter(engine.probation.in_force());
+    if filter.mode == FirewallMode::Off {
+        return Ok(None);
+    }
     let mut interfaces = Interfaces::open()?;
-    let (passes, message) =
-        match (filter.mode, filter.admit(packet, || interfaces.toward(packet.from))) {
-            (FirewallMode::Off, _) => return Ok(None),
-            (_, Some(why)) => (true, format!("the node firewall admits it: {why}")),
-            (FirewallMode::Audit, None) => {
-                (true, format!("{DENIAL_REASON}, but its mode is Audit"))
-            }
-            (FirewallMode::Enforce, None) => (false, DENIAL_REASON.to_owned()),
-        };
+    let (passes, message) = match filter.admit(packet, || interfaces.toward(packet.from)) {
+        Some(why) => (true, format!("the node firewall admits it: {why}")),
+        None if filter.mode == FirewallMode::Audit => {
+            (true, format!("{DENIAL_REASON}, but its mode is Audit"))
+        }
+        None => (false, DENIAL_REASON.to_owned()),
+    };
     Ok(Some(Decision { passes, is_for_node: filter.is_for_node(packet), message }))
 }
