@@ -88,6 +88,12 @@ impl Lab {
         apply_and_confirm(self.node(1))
     }
 
+    /// Like [`Self::enforce`], for rules that do not admit a connected client.
+    pub(super) fn enforce_despite_conflicts(&self, spec: Value) -> Result {
+        self.put(spec)?;
+        run_and_confirm(self.node(1), "firewall apply --force")
+    }
+
     /// Runs `agent firewall LINE` once on n1.
     pub(super) fn expect(&self, line: &str, code: i32, parts: &[&str]) -> Result {
         let output = run_agent(self.node(1), &format!("firewall {line}"))?;
@@ -98,10 +104,14 @@ impl Lab {
 
 /// Enforces the stored objects, as soon as all agents are connected and have started.
 pub(crate) fn apply_and_confirm(node: &Node) -> Result {
+    run_and_confirm(node, "firewall apply")
+}
+
+fn run_and_confirm(node: &Node, command: &str) -> Result {
     wait_until("all nodes to respond", CONDITION_TIMEOUT, || {
         Ok(run_agent(node, "firewall status")?.code != Some(2))
     })?;
-    wait_for_output(node, "firewall apply --force", 0, &["enforcing"])?;
+    wait_for_output(node, command, 0, &["enforcing"])?;
     run_agent(node, "firewall confirm --force")?.assert_output(0, &["enforcing"])
 }
 

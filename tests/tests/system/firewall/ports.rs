@@ -103,7 +103,7 @@ fn verify_pods_are_closed(fast_path: &str) -> Result {
     }
 
     let mut held = HeldConnections::open(&lab.stranger, &published, 12)?;
-    held.survive(|| lab.enforce(json!({})))?;
+    held.survive(|| lab.enforce_despite_conflicts(json!({})))?;
     published.iter().try_for_each(|to| ensure_filtered(&lab.stranger, *to))?;
     // A rule opens the node's port, and not the same port of pods and ClusterIPs.
     lab.put(json!({"allow": [{"ports": [81, 8080, 30080, ECHO_PORT]}]}))?;
@@ -120,7 +120,7 @@ fn verify_pods_are_closed(fast_path: &str) -> Result {
             == [68].into()
     );
 
-    lab.enforce(json!({"allow": [{"ports": [ECHO_PORT], "to": addresses}]}))?;
+    lab.enforce_despite_conflicts(json!({"allow": [{"ports": [ECHO_PORT], "to": addresses}]}))?;
     addresses.iter().try_for_each(|pod| wait_open(&lab.stranger, (*pod, ECHO_PORT).into()))?;
     stream.stop().map(drop)
 }
