@@ -17,7 +17,8 @@ jobs:
     # The podman and Kubernetes tests need Debian 12 and create network namespaces.
     container:
       image: rust:1.95.0-bookworm
-      options: --privileged
+      # The disks of the test hosts need a file system that is not an overlay.
+      options: --privileged --volume /var/tmp
     timeout-minutes: 180
     permissions:
       contents: read
