@@ -1,9 +1,10 @@
 # Builds the image of `make image` with Docker:
-#   docker build -f deploy/Dockerfile -t localhost/weft:0.2.0 .
+#   docker build --build-arg WEFT_COMMIT="$(bash deploy/release/commit)" -f deploy/Dockerfile -t localhost/weft:0.2.0 .
 # The result is not bit-identical, because it uses the base image's toolchain.
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
+ARG WEFT_COMMIT
 RUN bash deploy/image/build.sh && \
     mkdir -p /image/usr/bin && \
     cd "target/$(rustc --print host-tuple)/release" && \

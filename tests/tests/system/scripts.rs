@@ -402,3 +402,22 @@ fn tests_reuse_what_make_programs_has_built() -> Result {
     }
     Ok(())
 }
+
+#[test]
+fn a_source_archive_knows_its_commit() -> Result {
+    let directory = TempDir::new();
+    let script = r#"
+        (cd "$0" && cp --parents .gitattributes deploy/release/commit "$OLDPWD")
+        git init --quiet
+        git add .
+        git -c user.name=test -c user.email=test@example.com commit --quiet --no-gpg-sign --message test
+        git archive --prefix archive/ HEAD | tar -x
+        commit=$(git rev-parse --short=12 HEAD)
+        [ "$(bash deploy/release/commit)" = "$commit" ]
+        [ "$(bash archive/deploy/release/commit)" = "$commit" ]"#;
+    let mut bash = Command::new("bash");
+    let output =
+        bash.args(["-exc", script]).arg(manifest::path("")).current_dir(&*directory).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
