@@ -201,6 +201,10 @@ jobs:
         env:
           DIRECTORY: ${{ steps.push.outputs.directory }}
         run: |
+          # GitHub's web UI creates the release together with its tag.
+          if gh release view "$GITHUB_REF_NAME" &>/dev/null; then
+            exec gh release upload --clobber "$GITHUB_REF_NAME" "$DIRECTORY"/*
+          fi
           kind=()
           [[ $GITHUB_REF_NAME != *-* ]] || kind=(--prerelease)
           gh release create "$GITHUB_REF_NAME" --verify-tag --title "weft ${GITHUB_REF_NAME#v}" \
