@@ -181,7 +181,7 @@ async fn maintain_target(state: Arc<State>, target: String, epoch: u64) {
             }
             Err((address, DialError::SelfConnection)) => {
                 if !was_self {
-                    tracing::info!(target, "the target is this node itself");
+                    tracing::info!(address = target, "the target is this node itself");
                 }
                 if !set(Phase::LocalNode, address) || is_address(&target) {
                     return;
