@@ -47,7 +47,7 @@ cp deploy/alerts.yaml "$out/weft-alerts.yaml"
     sed -i "/^#$/,/^# *sed /d; s|runbook_url: docs/|runbook_url: $SOURCE/blob/v$version/docs/|" \
         "$out/weft-alerts.yaml"
 
-cp deploy/crds.yaml "$out/weft-crds.yaml"
+sed 's|-f deploy/crds.yaml|-f weft-crds.yaml|' deploy/crds.yaml >"$out/weft-crds.yaml"
 cp deploy/external-host.yaml "$out/weft-external-host.yaml"
 cp deploy/dashboard.json "$out/weft-dashboard.json"
 
