@@ -408,6 +408,8 @@ fn a_source_archive_knows_its_commit() -> Result {
     let directory = TempDir::new();
     let script = r#"
         (cd "$0" && cp --parents .gitattributes deploy/release/commit "$OLDPWD")
+        # These files may come from an archive themselves.
+        sed -i "/^archived=/s/[0-9a-f]\{40\}/\$Format:%H\$/" deploy/release/commit
         git init --quiet
         git add .
         git -c user.name=test -c user.email=test@example.com commit --quiet --no-gpg-sign --message test
