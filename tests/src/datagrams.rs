@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use nix::sys::socket::{setsockopt, sockopt};
+use weft_lab::eintr::retry_on_eintr;
 
 use crate::pinger::PingStats;
 use crate::pod::Pod;
@@ -78,7 +79,7 @@ impl Datagrams {
                 // Sum of read timeouts, so that time spent descheduled does not count.
                 let mut idle = Duration::ZERO;
                 while !stop.load(Ordering::Relaxed) || idle < DRAIN_TIMEOUT {
-                    let Ok(8) = client.recv(&mut buffer) else {
+                    let Ok(8) = retry_on_eintr(|| client.recv(&mut buffer)) else {
                         idle += READ_TIMEOUT;
                         continue;
                     };

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use anyhow::Result;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
+use weft_lab::eintr::retry_on_eintr;
 use weft_proto::Family;
 
 use crate::WAIT_TIMEOUT;
@@ -40,7 +41,9 @@ impl DnsClient {
         let mut response = vec![0; 4096];
         match &mut self.0 {
             Connection::Udp(socket) => {
-                let length = socket.send(query).and_then(|_| socket.recv(&mut response))?;
+                let length = socket
+                    .send(query)
+                    .and_then(|_| retry_on_eintr(|| socket.recv(&mut response)))?;
                 response.truncate(length);
             }
             Connection::Tcp(stream) => {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::socket::{Shutdown, shutdown};
 use ring::digest;
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 
 use crate::pod::Pod;
@@ -106,11 +107,8 @@ fn transfer(streams: (TcpStream, TcpStream), bytes: usize) -> Result<f64> {
     let mut block = vec![0_u8; CHUNK_BYTES];
     let mut received = 0;
     loop {
-        let length = match server.read(&mut block) {
-            // The kernel does not restart a read that has a timeout.
-            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-            result => result.with_context(|| format!("transfer stalled after {received} bytes"))?,
-        };
+        let length = retry_on_eintr(|| server.read(&mut block))
+            .with_context(|| format!("transfer stalled after {received} bytes"))?;
         if length == 0 {
             break;
         }

@@ -13,6 +13,7 @@ use anyhow::{Result, anyhow};
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt,
 };
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 use weft_netlink::uapi::{ETH_P_IP, IPPROTO_TCP, IPPROTO_UDP};
 
@@ -51,7 +52,7 @@ impl Tap {
                 loop {
                     // Drain the frames that arrived before the stop request.
                     let last = stop.load(Ordering::Relaxed);
-                    match wire.recv(&mut frame) {
+                    match retry_on_eintr(|| wire.recv(&mut frame)) {
                         Ok(length) => {
                             let frame = &frame[..length];
                             kinds.extend(kind(frame));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use crate::eintr::retry_on_eintr;
 use crate::netns::Netns;
 
 /// Closes the connections whose client has disappeared in a power cut.
@@ -22,7 +23,7 @@ pub(crate) fn start_server(netns: &Netns, address: SocketAddr, id: usize) -> Res
                 stream.set_nodelay(true)?;
                 stream.write_all(&id.to_be_bytes())?;
                 let mut buffer = [0; 8192];
-                while let length @ 1.. = stream.read(&mut buffer)? {
+                while let length @ 1.. = retry_on_eintr(|| stream.read(&mut buffer))? {
                     stream.write_all(&buffer[..length])?;
                 }
                 Ok(())
@@ -62,6 +63,6 @@ impl EchoClient {
 
     /// Returns true once the byte of [`Self::send_request`] has come back.
     pub(crate) fn has_reply(&self) -> bool {
-        matches!(self.stream.peek(&mut [0]), Ok(1))
+        matches!(retry_on_eintr(|| self.stream.peek(&mut [0])), Ok(1))
     }
 }

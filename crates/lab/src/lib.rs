@@ -30,6 +30,7 @@ mod command;
 mod connections;
 mod control;
 mod echo;
+pub mod eintr;
 pub mod flannel;
 pub mod http;
 mod launcher;

@@ -12,6 +12,8 @@ use anyhow::{Context, Result};
 
 use super::netns::Netns;
 
+use crate::eintr::retry_on_eintr;
+
 /// Timeout of each attempt of a UDP test query. Like a DNS resolver, the client retries before it
 /// gives up.
 const QUERY_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
@@ -118,7 +120,7 @@ fn try_query(socket: &UdpSocket, query: [u8; 8], timeout: Duration) -> bool {
         return false;
     }
     loop {
-        match socket.recv(&mut response) {
+        match retry_on_eintr(|| socket.recv(&mut response)) {
             Ok(_) if response == query => return true,
             // A late response to an earlier query.
             Ok(_) => {}

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 use weft_proto::Family;
 
@@ -130,8 +131,8 @@ impl Connection {
     pub fn receive(&mut self) -> io::Result<Reply> {
         let mut buffer = [0; 128];
         let len = match self {
-            Self::Tcp(stream) => stream.read(&mut buffer),
-            Self::Udp(socket) => socket.recv(&mut buffer),
+            Self::Tcp(stream) => retry_on_eintr(|| stream.read(&mut buffer)),
+            Self::Udp(socket) => retry_on_eintr(|| socket.recv(&mut buffer)),
         }?;
         let text = String::from_utf8_lossy(&buffer[..len]);
         let (server, client) = text.split_once(' ').ok_or(io::ErrorKind::UnexpectedEof)?;

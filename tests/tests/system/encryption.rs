@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
+use weft_lab::eintr::retry_on_eintr;
 use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::api::Reason;
 use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, VXLAN_PORT, WIREGUARD};
@@ -309,7 +310,7 @@ fn packets_that_arrive_in_the_clear_are_dropped() -> Result {
     tap.stop()?;
     bind(&pods[1])?.send_to(ENCRYPTED.as_bytes(), to)?;
     let mut received = [0; 64];
-    let length = server.recv(&mut received)?;
+    let length = retry_on_eintr(|| server.recv(&mut received))?;
     ensure!(received[..length] == *ENCRYPTED.as_bytes(), "{}", String::from_utf8_lossy(&received));
     Ok(())
 }

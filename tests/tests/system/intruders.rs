@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use weft_config::fingerprint;
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::http;
 use weft_proto::api::{Health, Reason};
 use weft_proto::names;
@@ -301,7 +302,7 @@ fn slow_clients_do_not_keep_others_waiting() -> Result {
     wait_until("the slow clients to be disconnected", Duration::from_secs(60), || {
         let open = slow
             .iter_mut()
-            .filter_map(|stream| stream.read(&mut [0; 512]).err())
+            .filter_map(|stream| retry_on_eintr(|| stream.read(&mut [0; 512])).err())
             .filter(|error| error.kind() == ErrorKind::WouldBlock)
             .count();
         if open > 0 {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::json;
+use weft_lab::eintr::retry_on_eintr;
 use weft_tests::Result;
 use weft_tests::kubernetes::kubectl::text;
 use weft_tests::kubernetes::pods::{self, PodNetns};
@@ -91,7 +92,7 @@ fn query(to: SocketAddr) -> bool {
         let (socket, mut response) = (UdpSocket::bind("0.0.0.0:0")?, [0; 512]);
         socket.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
         socket.send_to(DNS_QUERY, to)?;
-        socket.recv(&mut response).map(|_| response)
+        retry_on_eintr(|| socket.recv(&mut response)).map(|_| response)
     };
     // Byte 7 is the low byte of the number of answers.
     exchange().is_ok_and(|response| response[7] == 1)

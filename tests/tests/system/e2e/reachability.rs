@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 use weft_tests::kubernetes::pods::{HTTP_PORT, PodNetns, http};
 use weft_tests::kubernetes::weft::NodeAgent;
@@ -57,7 +58,8 @@ pub(crate) fn query_udp_within(
     socket.connect(to)?;
     socket.send(query.as_bytes())?;
     let mut response = [0; 512];
-    let length = socket.recv(&mut response).with_context(|| format!("UDP {to} does not answer"))?;
+    let length = retry_on_eintr(|| socket.recv(&mut response))
+        .with_context(|| format!("UDP {to} does not answer"))?;
     Ok(String::from_utf8_lossy(&response[..length]).trim().to_owned())
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use nix::errno::Errno;
 use serde_json::json;
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
@@ -113,7 +114,7 @@ fn a_kept_udp_flow_without_replies_does_not_admit_new_flows() -> Result {
     let delivers = |socket: &UdpSocket, timeout| -> Result<bool> {
         sink.set_read_timeout(Some(timeout))?;
         socket.send_to(b"x", sink.local_addr()?)?;
-        Ok(sink.recv(&mut [0]).is_ok())
+        Ok(retry_on_eintr(|| sink.recv(&mut [0])).is_ok())
     };
     let open = || client_netns.run(|| bind_udp(client.address));
     let [one_way, answered, late] = [open()??, open()??, open()??];
@@ -158,7 +159,7 @@ fn a_policy_resets_both_ends_of_a_connection_through_a_service() -> Result {
         lab.api.put(&objects::network_policy("shop", "closed", spec))?;
         for end in &mut ends {
             end.set_read_timeout(Some(WAIT_TIMEOUT))?;
-            let read = end.read(&mut [0]).map_err(|error| error.kind());
+            let read = retry_on_eintr(|| end.read(&mut [0])).map_err(|error| error.kind());
             ensure!(read == Err(ErrorKind::ConnectionReset), "{direction}, {end:?}: {read:?}");
         }
         lab.api.delete("networkpolicies", "shop", "closed")?;

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
 use anyhow::{Context, ensure};
+use weft_lab::eintr::retry_on_eintr;
 use weft_proto::api::flows::Flows;
 use weft_tests::stream::SteadyStream;
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, binaries, wait_until};
@@ -72,7 +73,7 @@ fn an_idle_connection_is_kept_a_reset_one_expires_and_all_bytes_are_counted() ->
     })?;
     reset_on_close(&client)?;
     drop(client);
-    let read_result = server.read(&mut [0]).map_err(|error| error.kind());
+    let read_result = retry_on_eintr(|| server.read(&mut [0])).map_err(|error| error.kind());
     ensure!(read_result == Err(std::io::ErrorKind::ConnectionReset), "{read_result:?}");
     wait_until("the timeout of a closed connection", WAIT_TIMEOUT / 2, || {
         Ok(conntrack_timeout_secs(node)? <= Some(10))

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
 use serde_json::json;
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 use weft_proto::Family;
 use weft_proto::api::Reason;
@@ -247,7 +248,7 @@ fn pods_cannot_reach_the_bgp_and_bfd_ports_of_a_router() -> Result {
         let receive_bfd = || -> Result<u8> {
             let mut byte = [0];
             bfd.set_read_timeout(Some(WAIT_TIMEOUT))?;
-            bfd.recv(&mut byte)?;
+            retry_on_eintr(|| bfd.recv(&mut byte))?;
             Ok(byte[0])
         };
         // This flow begins before the router is configured.

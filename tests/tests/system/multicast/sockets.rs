@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 use weft_proto::Family;
 use weft_tests::cluster::Builder;
@@ -101,8 +102,10 @@ impl GroupSocket {
             let payload = self.send(len)?;
             for (index, member) in members.iter().enumerate() {
                 let context = || format!("{len} bytes to member {index} of {}", self.group);
-                let received = std::iter::repeat_with(|| member.socket.recv_from(&mut buffer))
-                    .find(|it| !matches!(it, Ok((0, _))));
+                let received = std::iter::repeat_with(|| {
+                    retry_on_eintr(|| member.socket.recv_from(&mut buffer))
+                })
+                .find(|it| !matches!(it, Ok((0, _))));
                 let (received_len, from) = received.with_context(context)?.with_context(context)?;
                 ensure!(
                     buffer[..received_len] == payload,

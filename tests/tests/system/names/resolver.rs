@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::json;
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::{self, Netns};
 use weft_proto::Family;
 use weft_proto::api::Reason;
@@ -137,7 +138,7 @@ fn a_container_with_a_silent_server_exhausts_only_its_own_limits() -> Result {
     wait_until("SERVFAIL", WAIT_TIMEOUT, || {
         (0..50).try_for_each(|_| socket.send(QUERY).map(drop))?;
         let mut response = [0; 512];
-        let length = socket.recv(&mut response)?;
+        let length = retry_on_eintr(|| socket.recv(&mut response))?;
         Ok(is_server_failure(&response[..length]))
     })?;
 
@@ -145,7 +146,10 @@ fn a_container_with_a_silent_server_exhausts_only_its_own_limits() -> Result {
     let connections =
         netns.run(|| (0..33).map(|_| connect()).collect::<std::io::Result<Vec<_>>>())??;
     connections[32].set_read_timeout(Some(WAIT_TIMEOUT))?;
-    ensure!((&connections[32]).read(&mut [0])? == 0, "the excess connection is closed");
+    ensure!(
+        retry_on_eintr(|| (&connections[32]).read(&mut [0]))? == 0,
+        "the excess connection is closed"
+    );
 
     ensure!(resolve(&mut own_client, "db")? == db[..1]);
     let other = new_namespace(node)?;

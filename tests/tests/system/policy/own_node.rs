@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::{Value, json};
+use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
 use weft_tests::policy_lab::PolicyLab;
@@ -156,7 +157,7 @@ fn denial_of_the_pods_own_node_outlives_the_agent() -> Result {
     wait_until("the open connection to be reset", WAIT_TIMEOUT, || {
         use std::io::{ErrorKind, Read, Write};
         let sent = open.write_all(b"x");
-        let result = sent.and_then(|()| open.read(&mut [0]).map(drop));
+        let result = sent.and_then(|()| retry_on_eintr(|| open.read(&mut [0])).map(drop));
         let gone = [ErrorKind::ConnectionReset, ErrorKind::BrokenPipe];
         Ok(result.is_err_and(|error| gone.contains(&error.kind())))
     })?;
