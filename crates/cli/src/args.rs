@@ -3,7 +3,6 @@
 
 use std::ffi::OsString;
 
-use clap::builder::{Resettable, StyledStr};
 use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 use weft_commands::Cli;
 use weft_commands::help::with_command_groups;
@@ -75,13 +74,13 @@ fn with_config_flags(mut command: Command, include: impl Fn(&str) -> bool) -> Co
             help = format!("accepted but ignored: {why}");
         }
         let has_details = lists_all && !var.details.is_empty();
-        let long_help = has_details.then(|| format!("{help}\n{}", var.details));
+        let long_help = if has_details { format!("{help}\n{}", var.details) } else { help.clone() };
         command = command.arg(
             Arg::new(var.name)
                 .long(var.flag())
                 .value_name(var.name)
                 .help(help)
-                .long_help(Resettable::from(long_help.map(StyledStr::from)))
+                .long_help(long_help)
                 .help_heading(if lists_all { var.topic } else { "Configuration" })
                 .hide(
                     var.without_effect.is_some() || !(lists_all || CLIENT_VARS.contains(&var.name)),
