@@ -89,7 +89,6 @@ if [ "$purpose" = test ]; then
 fi
 case $purpose in
 vm)
-    need qemu-system-x86 qemu-system-x86_64
     need wireguard-tools wg
     # For kube-proxy in IPVS mode.
     need ipset ipset

@@ -9,8 +9,8 @@
 # The command runs as root, with the host's file system, environment and working directory. On
 # arm64, the VM has a Debian root file system instead, and only the checkout from the host. Writes
 # are discarded, except for the agents' logs in target/weft-logs.
-# The kernel is cached in WEFT_CACHE/linux*, and the arm64 files in WEFT_CACHE/arm64. Delete them to
-# download current versions.
+# The kernel is cached in WEFT_CACHE/linux*, QEMU in WEFT_CACHE/qemu, and the arm64 files in
+# WEFT_CACHE/arm64. Delete them to download current versions.
 # KVM is not used, because it may hang if the host is itself a VM. Timings in the VM therefore
 # mostly reflect emulation overhead. With VM_CLOCK=instructions (QEMU icount), they are those of a
 # single CPU that executes one instruction per nanosecond, and the run takes longer.
@@ -64,23 +64,41 @@ get_arm64() {
     rm -rf "$lists"
 }
 
+# Fetches package lists from the host's mirror into $new/apt, and sets the array `apt` to the options
+# that select them. The host's lists do not change.
+use_package_lists() { # SUITE...
+    local mirror name
+    mirror=$(apt-get indextargets --format '$(LABEL) $(REPO_URI)' 'Created-By: Packages' |
+        awk '$1 == "Debian" && !seen++ { print $2 }')
+    mkdir -p "$new"/apt/{lists,archives}/partial
+    for name in "$@"; do echo "deb $mirror $name main"; done >"$new/apt/sources.list"
+    apt=(-o "Dir::Etc::sourcelist=$new/apt/sources.list" -o Dir::Etc::sourceparts=-
+        -o "Dir::State::lists=$new/apt/lists" -o "Dir::Cache=$new/apt"
+        -o "APT::Sandbox::User=$(id -un)" -o Debug::NoLocking=true)
+    apt-get "${apt[@]}" -qq update || die "cannot fetch the package lists of $*"
+}
+
+# Unpacks Debian 13's QEMU with its libraries. Debian 12's QEMU 7.2 can keep executing code that another
+# CPU has replaced, so the guest hangs or panics when its kernel switches a static key.
+get_qemu() {
+    local package apt
+    new=$(mktemp -d "$cache/qemu.XXXXXX")
+    trap 'rm -rf "$new"' EXIT
+    use_package_lists trixie
+    apt-get "${apt[@]}" -qq -o Dir::State::status=/dev/null install --download-only \
+        --no-install-recommends qemu-system-x86 || die "cannot download QEMU"
+    for package in "$new"/apt/archives/*.deb; do dpkg-deb -x "$package" "$new"; done
+    rm -rf "$new/apt"
+    chmod 755 "$new"
+    mv -T "$new" "$cache/qemu"
+}
+
 get_kernel() {
     local package apt=()
     mkdir -p "${kernel%/*}"
     new=$(mktemp -d "$kernel.XXXXXX")
     trap 'rm -rf "$new"' EXIT
-    if [ -n "$suite" ]; then
-        # Fetch that release's package lists from the host's mirror, without changing the host's
-        # lists.
-        mkdir -p "$new/apt/lists/partial"
-        apt-get indextargets --format '$(LABEL) $(REPO_URI)' 'Created-By: Packages' |
-            awk -v suite="$suite" '$1 == "Debian" && !seen++ { print "deb", $2, suite, "main" }' \
-                >"$new/apt/sources.list"
-        apt=(-o "Dir::Etc::sourcelist=$new/apt/sources.list" -o Dir::Etc::sourceparts=-
-            -o "Dir::State::lists=$new/apt/lists" -o "Dir::Cache=$new/apt"
-            -o "APT::Sandbox::User=$(id -un)")
-        apt-get "${apt[@]}" -qq update || die "cannot fetch the package lists of $suite"
-    fi
+    [ -z "$suite" ] || use_package_lists "$suite"
     package=$(apt-cache "${apt[@]}" depends "$meta" | sed -n 's/.*Depends: \(linux-image-[0-9]\)/\1/p') ||
         die "package $meta not found: this needs Debian on x86_64; on such a host, run \`apt-get update\`"
     (cd "$new" && apt-get "${apt[@]}" -q download "$package" >log 2>&1) || {
@@ -103,8 +121,11 @@ amd64)
     kernel=$cache/${VM_KERNEL:-linux}${suite:+-$suite}
     files=/ modules=$kernel/lib/modules outside=
     busybox=$(command -v busybox) console=ttyS0
-    qemu=(qemu-system-x86_64 -machine q35 -cpu max)
+    usr=$cache/qemu/usr libraries=$cache/qemu/usr/lib/x86_64-linux-gnu
+    qemu=("$libraries/ld-linux-x86-64.so.2" --library-path "$libraries" "$usr/bin/qemu-system-x86_64"
+        -L "$usr/share/qemu" -L "$usr/share/seabios" -machine q35 -cpu max)
     [ -d "$kernel" ] || get_kernel
+    [ -d "$usr" ] || get_qemu
     ;;
 arm64)
     # Emulate the CPU of a Raspberry Pi 4.
@@ -162,9 +183,8 @@ done | awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
 done
 (cd "$initramfs_root" && find . | busybox cpio -o -H newc) >"$share/initramfs" 2>/dev/null
 
-# A CPU that is stuck for two minutes stops the VM with a stack trace. Under QEMU 7.2, all CPUs can
-# get stuck on the jump instruction of a static key. The soft lockup detector misses some of these
-# hangs, and RCU's stall detector finds them.
+# A CPU that is stuck for two minutes stops the VM with a stack trace. The soft lockup detector
+# misses some hangs, and RCU's stall detector finds them.
 cmdline="console=$console quiet mitigations=off panic=-1 softlockup_panic=1 watchdog_thresh=60 weft.vm"
 cmdline+=" rcupdate.rcu_cpu_stall_timeout=120 sysctl.kernel.panic_on_rcu_stall=1"
 "${qemu[@]}" -m "${VM_MEMORY:-2G}" -nodefaults -no-reboot -display none -serial "file:$share/console" \
