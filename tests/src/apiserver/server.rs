@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::SystemTime;
 
@@ -13,6 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use nix::sys::socket::{Shutdown, shutdown};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc as commands, watch};
@@ -93,7 +95,10 @@ pub(super) async fn run(shared: Arc<Shared>, mut command_rx: commands::Unbounded
                     let _ = done.send(ready.map(|ready| listener = Some(ready)));
                 }
                 Some(Command::Stop(done)) => {
-                    listener = None;
+                    // Closing is not enough while a process that another test has forked holds the socket.
+                    if let Some(listener) = listener.take() {
+                        let _ = shutdown(listener.as_raw_fd(), Shutdown::Both);
+                    }
                     connections.shutdown().await;
                     let _ = done.send(());
                 }
