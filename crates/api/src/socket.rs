@@ -29,10 +29,7 @@ pub fn bind_socket(run_dir: &Path) -> Result<UnixListener, SocketError> {
     let temp_path = run_dir.join(format!("{SOCKET_FILE}.new"));
     let listen = || {
         files::create_private_dir(run_dir)?;
-        match fs::remove_file(&temp_path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        files::remove(&temp_path)?;
         let listener = UnixListener::bind(&temp_path)?;
         fs::set_permissions(&temp_path, Permissions::from_mode(files::PRIVATE_MODE))?;
         fs::rename(&temp_path, &path)?;

@@ -12,6 +12,7 @@ use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
+use weft_host::files;
 
 use super::netns;
 use super::topology::prefix;
@@ -109,8 +110,7 @@ impl LabEntry {
         }
         // If anything is left, keep the entry so that a later run retries.
         if errors.is_empty()
-            && let Err(error) = fs::remove_file(self.file())
-            && error.kind() != ErrorKind::NotFound
+            && let Err(error) = files::remove(&self.file())
         {
             errors.push(format!("cannot remove {}: {error}", self.file().display()));
         }

@@ -167,7 +167,7 @@ pub(crate) fn remove_old(config: &Config, record: &TakeoverRecord) -> Result<()>
 }
 
 fn remove_all(paths: impl IntoIterator<Item = PathBuf>) -> io::Result<()> {
-    paths.into_iter().try_for_each(|path| ignore(ErrorKind::NotFound, fs::remove_file(path)))
+    paths.into_iter().try_for_each(|path| files::remove(&path))
 }
 
 fn ignore(harmless: ErrorKind, result: io::Result<()>) -> io::Result<()> {
