@@ -203,6 +203,7 @@ impl Engine {
         let mut problems = Vec::from_iter(lock(&outputs.port_shortage).clone());
         problems.extend(outputs.guard.problem());
         problems.extend(outputs.cache.problem());
+        problems.extend(self.tables.iter_mut().filter_map(TableWriter::check_replies));
         if let Some(error) = outputs.stale_flows.error() {
             let why = format!("cannot delete conntrack entries: {error}");
             problems.push(Problem::new(Reason::LoadBalancerFailed, &why));

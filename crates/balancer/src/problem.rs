@@ -105,6 +105,9 @@ impl Problem {
             Reason::EgressPortsLow => {
                 "spread the pods over more nodes or EgressIPs, or make them reuse connections"
             }
+            Reason::RepliesDropped => {
+                "allow the address's untracked packets, or ban the client in the raw table; `agent explain RepliesDropped` has both rules"
+            }
             Reason::LoadBalancerStale => weft_kube::hint_for_error(message).unwrap_or(
                 "check the API server and the ClusterRole `weft`; existing addresses keep working",
             ),

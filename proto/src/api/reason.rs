@@ -174,6 +174,7 @@ reasons! {
         ProbesBlocked,
         RangeIgnored,
         RangeOverlap,
+        RepliesDropped,
         RulesetFlushed,
         RunDirUnwritable,
         ServiceFamily,

@@ -4,6 +4,7 @@ mod builder;
 mod canary_rules;
 mod egress_rules;
 mod previous;
+mod reply_samples;
 mod return_rules;
 mod rules;
 mod sets;

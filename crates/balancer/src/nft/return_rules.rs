@@ -21,6 +21,7 @@ use weft_proto::Family;
 use weft_proto::names::{BRIDGE, MIN_MTU, POD_GROUP, VXLAN};
 
 use super::builder::{Headers, RuleBuilder, RuleInputs, accept, discard, leave, rule};
+use super::reply_samples;
 use super::sets::*;
 
 impl RuleBuilder<'_> {
@@ -36,8 +37,12 @@ impl RuleBuilder<'_> {
             self.fragmentable_datagram(MIN_MTU).map(|rule| rule.iif_prefix(VXLAN).goto("reroute"));
         chains.push(ChainSpec::new(
             "send-reply",
-            large.into_iter().chain([rule().goto("send-copy")]),
+            large
+                .into_iter()
+                .chain(jump_if_sample("sample-copied"))
+                .chain([rule().goto("send-copy")]),
         ));
+        chains.extend(self.sample_chains());
         if self.family == Family::V4 {
             chains.extend(self.find_hop_chains(Headers::PodReply, "reroute"));
         }
@@ -164,7 +169,7 @@ impl RuleBuilder<'_> {
     }
 
     /// Returns the chains for the packets that leave this node with a virtual IP as their source.
-    fn reply_chains(&self, inputs: &RuleInputs) -> [ChainSpec; 3] {
+    fn reply_chains(&self, inputs: &RuleInputs) -> [ChainSpec; 4] {
         // Replies from the host network leave directly, because dropping the original after `dup`
         // would fail the socket's send.
         let from_pod = self.load_frontend(rule().iif_group(POD_GROUP), Headers::Reply);
@@ -174,9 +179,10 @@ impl RuleBuilder<'_> {
             rule().oif_prefix(VXLAN).clear_mark_bits(EGRESS_ROUTE_MASK),
             self.restore_client(rule().in_direction(true).l4proto(IPPROTO_UDP)),
             self.restore_destination(rule().l4proto(IPPROTO_UDP).oif_prefix(VXLAN)),
-            accept(rule().oif_prefix(BRIDGE)),
+            rule().oif_prefix(BRIDGE).goto("reply-leaves"),
             self.clamp_mss(inputs),
             self.is_in(from_pod, SYMMETRIC).goto("symmetric-reply"),
+            rule().goto("reply-leaves"),
         ];
         let gateway_key = || self.load_source_and_link(rule(), Rule::load_oif_index);
         let symmetric = [
@@ -187,8 +193,12 @@ impl RuleBuilder<'_> {
             [rule().jump("prepare-copy"), self.send_to_gateway(gateway_key(), UPLINK_GATEWAYS)];
         [
             ChainSpec::new("reply", reply),
+            ChainSpec::new("reply-leaves", jump_if_sample("sample-sent")),
             ChainSpec::new("symmetric-reply", symmetric),
-            ChainSpec::new("to-gateway", to_gateway),
+            ChainSpec::new(
+                "to-gateway",
+                jump_if_sample("sample-copied").into_iter().chain(to_gateway),
+            ),
         ]
     }
 
@@ -208,8 +218,11 @@ impl RuleBuilder<'_> {
             discard(link.not_in(&self.names.get(EGRESS_LINKS), REG)),
             rule().jump("find-hop-reply"),
             rule().jump("prepare-copy"),
-            self.send_to_gateway(gateway_key(rule()), UPLINK_GATEWAYS),
         ]);
+        // A blackhole route bans a client on purpose.
+        rules
+            .extend(reply_samples::candidates().map(|rule| rule.has_route().jump("sample-copied")));
+        rules.push(self.send_to_gateway(gateway_key(rule()), UPLINK_GATEWAYS));
         // The kernel routes no packet whose source is local, as a floating IP can be.
         let copy =
             |rule: Rule| discard(self.duplicate(rule.load_address(false, self.family, REG), None));
@@ -261,4 +274,8 @@ impl RuleBuilder<'_> {
     fn restore_client(&self, reply: Rule) -> Rule {
         reply.oif_prefix(VXLAN).load_original_saddr(self.family, REG).store_destination(self.family)
     }
+}
+
+fn jump_if_sample(chain: &str) -> [Rule; 2] {
+    reply_samples::candidates().map(|rule| rule.jump(chain))
 }

@@ -99,6 +99,10 @@ pub(super) const POD_CLASSES: &str = "pod-classes";
 pub(super) const NODES: &str = "nodes";
 /// Maps the port of the canary's probes to this node's canary.
 pub(super) const CANARY: &str = "canary";
+/// A frontend, and a client to which this node has recently copied a reply.
+pub(super) const COPIED_REPLIES: &str = "copied-replies";
+/// Those of them for which a copy has reached postrouting.
+pub(super) const SENT_REPLIES: &str = "sent-replies";
 
 pub(super) const FLOW_TIMEOUT: Duration = Duration::from_secs(180);
 pub(super) const UNPROVEN_HOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,6 +121,11 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(40);
 const MAX_ORPHANS: u32 = 65_536;
 const SINK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SINK_PORTS: u32 = 4096;
+const MAX_COPIED_REPLIES: u32 = 256;
+const COPIED_REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+/// [`SENT_REPLIES`] must never be full, and its elements must outlast those of [`COPIED_REPLIES`].
+const MAX_SENT_REPLIES: u32 = 4 * MAX_COPIED_REPLIES;
+const SENT_REPLY_TIMEOUT: Duration = Duration::from_secs(22);
 
 pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
     let ip = if family.is_ipv6() { IPV6 } else { IPV4 };
@@ -167,6 +176,8 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(NODES, &[ip], &[]),
         SetSpec::new(CANARY, &[PORT], &[ip, PORT]),
         SetSpec::new(SINK_SET, &[PORT], &[]).dynamic(MAX_SINK_PORTS, SINK_TIMEOUT),
+        by_frontend(COPIED_REPLIES, &[ip], &[]).dynamic(MAX_COPIED_REPLIES, COPIED_REPLY_TIMEOUT),
+        by_frontend(SENT_REPLIES, &[ip], &[]).dynamic(MAX_SENT_REPLIES, SENT_REPLY_TIMEOUT),
     ]
 }
 

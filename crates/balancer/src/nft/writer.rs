@@ -13,10 +13,13 @@ use weft_nftables::managed::{ManagedTable, TRANSACTION_ELEMENTS};
 use weft_nftables::set::Element;
 use weft_nftables::table::TableId;
 use weft_proto::Family;
+use weft_proto::api::Reason;
 
 use super::builder::{RuleBuilder, RuleInputs};
+use super::reply_samples;
 use super::sets::{frontend_elements, set_specs};
 use crate::plan::frontends::{BackendChange, Backends, Frontend};
+use crate::problem::Problem;
 use crate::stale_flows::StaleFlows;
 
 pub(crate) const TABLE: &str = tables::BALANCER;
@@ -50,6 +53,15 @@ impl TableWriter {
     /// Returns the descriptor that becomes readable when [`Self::detect_damage`] should be called.
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.table.fd()
+    }
+
+    /// Returns a problem if the host drops replies that this table copies.
+    pub(crate) fn check_replies(&mut self) -> Option<Problem> {
+        self.installed.as_ref()?;
+        reply_samples::find_dropped(self.table.reader(), self.family).unwrap_or_else(|error| {
+            let why = format!("cannot read the sampled replies: {error}");
+            Some(Problem::new(Reason::LoadBalancerFailed, &why))
+        })
     }
 
     /// Deletes the table, and returns whether it existed.

@@ -126,6 +126,11 @@ impl Rule {
         })
     }
 
+    /// Matches `fib daddr oif != 0`: the destination has a route through an interface.
+    pub fn has_route(self) -> Self {
+        self.load_route_oif_index(REG).differs(REG, &[0; 4])
+    }
+
     /// Drops the packet and replies with ICMP "port unreachable".
     pub fn reject_port_unreachable_in(self, family: Family) -> Self {
         self.expr("reject", |w| {

@@ -7,6 +7,7 @@ pub(crate) mod canary;
 mod cpu_time;
 mod disagreement;
 mod drain;
+mod dropped_replies;
 pub(crate) mod egress;
 mod egress_guard;
 pub(crate) mod environment;
