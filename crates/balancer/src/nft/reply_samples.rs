@@ -4,8 +4,9 @@
 //! sample the replies to real clients. A sample is in [`COPIED_REPLIES`] before `dup`, and also in
 //! [`SENT_REPLIES`] once a copy has reached the chain `leaving`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
 
 use weft_netlink::codec::{be16, ip};
 use weft_netlink::socket::NetlinkError;
@@ -15,12 +16,16 @@ use weft_nftables::expr::{REG, Rule};
 use weft_nftables::table::Table;
 use weft_proto::Family;
 use weft_proto::api::Reason;
+use weft_proto::names::MIN_MTU;
 
 use super::builder::{Headers, RuleBuilder, leave, rule};
-use super::sets::{COPIED_REPLIES, SENT_REPLIES, SYMMETRIC};
+use super::sets::{COPIED_REPLIES, COPIED_REPLY_TIMEOUT, SENT_REPLIES, SYMMETRIC};
 use crate::problem::Problem;
 
-/// Matches the packets that may become samples. Other TCP segments are spared the set lookups.
+/// How long the problem remains after its sample has expired.
+const HOLD_TIME: Duration = Duration::from_secs(24);
+
+/// Matches SYN-ACKs and UDP datagrams. Other packets skip the set lookups.
 pub(super) fn candidates() -> [Rule; 2] {
     [rule().syn().l4proto(IPPROTO_TCP), rule().l4proto(IPPROTO_UDP)]
 }
@@ -29,33 +34,72 @@ impl RuleBuilder<'_> {
     /// Returns the chains that record a reply before and after `dup`.
     pub(super) fn sample_chains(&self) -> [ChainSpec; 2] {
         let key = || self.load_flow(rule(), Headers::Reply);
+        // These may be routed instead of copied.
+        let large = self.fragmentable_datagram(MIN_MTU).map(leave);
         let copied = [
-            // weft drops these itself.
+            // `prepare-copy` drops a packet whose TTL expires.
             leave(rule().ttl_expires(self.family)),
             self.is_in(key().not_in(SENT_REPLIES, REG), SYMMETRIC).update_set(COPIED_REPLIES, REG),
         ];
         let sent = [self.is_in(key(), COPIED_REPLIES).add_to_set(SENT_REPLIES, REG)];
-        [ChainSpec::new("sample-copied", copied), ChainSpec::new("sample-sent", sent)]
+        [
+            ChainSpec::new("sample-copied", large.into_iter().chain(copied)),
+            ChainSpec::new("sample-sent", sent),
+        ]
     }
 }
 
-/// Returns a problem if a sampled reply has not left the host.
-pub(super) fn find_dropped(
+/// Finds the clients whose replies are dropped repeatedly.
+#[derive(Default)]
+pub(super) struct DropDetector {
+    /// The samples that are missing from [`SENT_REPLIES`], and since when.
+    missing: BTreeMap<Sample, Instant>,
+    /// The sample to report, and when it was last missing.
+    reported: Option<(Sample, Instant)>,
+}
+
+impl DropDetector {
+    pub(super) fn check(
+        &mut self,
+        table: &mut Table,
+        family: Family,
+    ) -> Result<Option<Problem>, NetlinkError> {
+        let copied = read_samples(table, COPIED_REPLIES, family)?;
+        let sent = if copied.is_empty() {
+            BTreeSet::new()
+        } else {
+            read_samples(table, SENT_REPLIES, family)?
+        };
+        Ok(self.update(&copied, &sent, Instant::now()).map(Sample::into_problem))
+    }
+
+    fn update(
+        &mut self,
+        copied: &BTreeSet<Sample>,
+        sent: &BTreeSet<Sample>,
+        now: Instant,
+    ) -> Option<Sample> {
+        let since = |sample| self.missing.get(sample).copied().unwrap_or(now);
+        self.missing = copied.difference(sent).map(|sample| (*sample, since(sample))).collect();
+        // Only another drop keeps a sample beyond its timeout. A single loss needs no action.
+        let repeated = self.missing.iter().find(|(_, since)| now - **since > COPIED_REPLY_TIMEOUT);
+        let recent =
+            self.reported.filter(|(sample, at)| now - *at < HOLD_TIME && !sent.contains(sample));
+        self.reported = repeated.map(|(sample, _)| (*sample, now)).or(recent);
+        self.reported.map(|(sample, _)| sample)
+    }
+}
+
+fn read_samples(
     table: &mut Table,
+    set: &str,
     family: Family,
-) -> Result<Option<Problem>, NetlinkError> {
-    let copied = table.read_elements(COPIED_REPLIES)?;
-    if copied.is_empty() {
-        return Ok(None);
-    }
-    let sent: BTreeSet<_> =
-        table.read_elements(SENT_REPLIES)?.into_iter().map(|element| element.key).collect();
-    let dropped = copied.iter().filter(|element| !sent.contains(&element.key));
-    let example = dropped.filter_map(|element| Sample::parse(&element.key, family)).min();
-    Ok(example.map(Sample::into_problem))
+) -> Result<BTreeSet<Sample>, NetlinkError> {
+    let elements = table.read_elements(set)?;
+    Ok(elements.iter().filter_map(|element| Sample::parse(&element.key, family)).collect())
 }
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Sample {
     frontend: SocketAddr,
     protocol: u8,
@@ -78,5 +122,38 @@ impl Sample {
             "this host drops the {protocol} replies from {frontend} to {client}, probably in its firewall's OUTPUT chain"
         );
         Problem::new(Reason::RepliesDropped, &why)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+
+    /// Given the seconds in which a sample is in each set, returns those in which it is reported.
+    fn reported_seconds(copied: Range<u64>, sent: Range<u64>) -> Vec<u64> {
+        let frontend = "192.0.2.1:80".parse().unwrap();
+        let sample = Sample { frontend, protocol: IPPROTO_TCP, client: [10, 0, 0, 1].into() };
+        let (start, mut detector, ranges) =
+            (Instant::now(), DropDetector::default(), [copied, sent]);
+        Vec::from_iter((0..60).filter(|second| {
+            let [copied, sent] = ranges
+                .each_ref()
+                .map(|range| BTreeSet::from_iter(range.contains(second).then_some(sample)));
+            detector.update(&copied, &sent, start + Duration::from_secs(*second)).is_some()
+        }))
+    }
+
+    #[test]
+    fn sent_replies_and_single_losses_are_not_reported() {
+        assert!(reported_seconds(0..60, 0..60).is_empty());
+        assert!(reported_seconds(0..7, 0..0).is_empty());
+    }
+
+    #[test]
+    fn repeated_drops_are_reported_until_a_reply_passes_or_the_hold_time_ends() {
+        assert_eq!(reported_seconds(0..20, 15..22), Vec::from_iter(7..15));
+        assert_eq!(reported_seconds(0..11, 0..0), Vec::from_iter(7..34));
     }
 }

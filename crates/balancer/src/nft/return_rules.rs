@@ -219,7 +219,7 @@ impl RuleBuilder<'_> {
             rule().jump("find-hop-reply"),
             rule().jump("prepare-copy"),
         ]);
-        // A blackhole route bans a client on purpose.
+        // A client without a route is not sampled, because a blackhole route is a deliberate ban.
         rules
             .extend(reply_samples::candidates().map(|rule| rule.has_route().jump("sample-copied")));
         rules.push(self.send_to_gateway(gateway_key(rule()), UPLINK_GATEWAYS));

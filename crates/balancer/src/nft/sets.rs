@@ -101,7 +101,7 @@ pub(super) const NODES: &str = "nodes";
 pub(super) const CANARY: &str = "canary";
 /// A frontend, and a client to which this node has recently copied a reply.
 pub(super) const COPIED_REPLIES: &str = "copied-replies";
-/// Those of them for which a copy has reached postrouting.
+/// The elements of [`COPIED_REPLIES`] whose copy has reached postrouting.
 pub(super) const SENT_REPLIES: &str = "sent-replies";
 
 pub(super) const FLOW_TIMEOUT: Duration = Duration::from_secs(180);
@@ -122,10 +122,12 @@ const MAX_ORPHANS: u32 = 65_536;
 const SINK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SINK_PORTS: u32 = 4096;
 const MAX_COPIED_REPLIES: u32 = 256;
-const COPIED_REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Longer than the interval of a DNS client's retries.
+pub(super) const COPIED_REPLY_TIMEOUT: Duration = Duration::from_secs(6);
 /// [`SENT_REPLIES`] must never be full, and its elements must outlast those of [`COPIED_REPLIES`].
+/// Otherwise, a sent reply would count as dropped.
 const MAX_SENT_REPLIES: u32 = 4 * MAX_COPIED_REPLIES;
-const SENT_REPLY_TIMEOUT: Duration = Duration::from_secs(22);
+const SENT_REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
     let ip = if family.is_ipv6() { IPV6 } else { IPV4 };

@@ -16,7 +16,7 @@ use weft_proto::Family;
 use weft_proto::api::Reason;
 
 use super::builder::{RuleBuilder, RuleInputs};
-use super::reply_samples;
+use super::reply_samples::DropDetector;
 use super::sets::{frontend_elements, set_specs};
 use crate::plan::frontends::{BackendChange, Backends, Frontend};
 use crate::problem::Problem;
@@ -33,6 +33,7 @@ pub(crate) struct TableWriter {
     /// The frontends in the kernel's sets. `None` after an error, and without a table.
     installed: Option<Frontends>,
     stale_flows: StaleFlows,
+    drops: DropDetector,
 }
 
 impl TableWriter {
@@ -42,7 +43,7 @@ impl TableWriter {
         stale_flows: StaleFlows,
     ) -> Result<Self, NetlinkError> {
         let table = ManagedTable::adopt(TableId::ip(family, TABLE), set_specs(family))?;
-        Ok(Self { family, me, table, installed: None, stale_flows })
+        Ok(Self { family, me, table, installed: None, stale_flows, drops: DropDetector::default() })
     }
 
     /// If another program has changed the table, returns when the repair is due.
@@ -58,7 +59,7 @@ impl TableWriter {
     /// Returns a problem if the host drops replies that this table copies.
     pub(crate) fn check_replies(&mut self) -> Option<Problem> {
         self.installed.as_ref()?;
-        reply_samples::find_dropped(self.table.reader(), self.family).unwrap_or_else(|error| {
+        self.drops.check(self.table.reader(), self.family).unwrap_or_else(|error| {
             let why = format!("cannot read the sampled replies: {error}");
             Some(Problem::new(Reason::LoadBalancerFailed, &why))
         })
