@@ -1,8 +1,9 @@
-//! Finds the user that owns a TCP port, from `/proc/net/tcp` and `/proc/net/tcp6`.
+//! Finds the listening TCP ports and their owners, from `/proc/net/tcp` and `/proc/net/tcp6`.
 //!
-//! This prevents sending a secret to a process that bound the agent's port while the agent was
-//! down.
+//! Checking the owner prevents sending a secret to a process that bound the agent's port while the
+//! agent was down.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::{fs, io};
 
@@ -15,6 +16,16 @@ pub fn read_tcp_tables() -> io::Result<String> {
     let table = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
     // `tcp6` does not exist if IPv6 is disabled.
     Ok(table("tcp")? + &table("tcp6").unwrap_or_default())
+}
+
+/// Returns the ports that have a listener on any address.
+pub fn listening_ports(tables: &str) -> BTreeSet<u16> {
+    let parse = |line: &str| {
+        let mut fields = line.split_ascii_whitespace();
+        let (local, state) = (parse_address(fields.nth(1)?)?, fields.nth(1)?);
+        (state == TCP_LISTEN).then_some(local.port())
+    };
+    tables.lines().filter_map(parse).collect()
 }
 
 /// Returns the UID that owns the other end of a local connection, unless it is root or `me`.

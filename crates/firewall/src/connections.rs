@@ -1,5 +1,6 @@
 //! Finds the inbound connections in conntrack.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_dataplane::is_canary_client;
 use weft_host::machine::now_ms;
 use weft_netlink::conntrack::uapi::{
-    IPS_ASSURED, IPS_DST_NAT, IPS_SEEN_REPLY, TCP_CONNTRACK_ESTABLISHED,
+    IP_CT_TCP_FLAG_BE_LIBERAL, IPS_ASSURED, IPS_DST_NAT, IPS_SEEN_REPLY, TCP_CONNTRACK_ESTABLISHED,
 };
 use weft_netlink::conntrack::{self, Entry};
 use weft_netlink::route::{self, Link, Route};
@@ -16,6 +17,7 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_proto::api::firewall::FirewallMode;
 use weft_proto::names::BRIDGE;
+use weft_proto::ports;
 
 use crate::filter::{Filter, Packet};
 use crate::host::Host;
@@ -47,6 +49,16 @@ pub(crate) fn has_completed(entry: &Entry, host: &Host) -> bool {
         }
         _ => has_reply && entry.original.icmp.is_none(),
     }
+}
+
+/// Returns true if conntrack may have mistaken a server for the client of this host's own TCP connection.
+///
+/// For a connection that is older than conntrack or a flush, the first packet seen defines the original
+/// direction. The kernel marks such an entry as liberal.
+fn may_be_reversed(entry: &Entry, host: &Host) -> bool {
+    entry.tcp.is_some_and(|tcp| tcp.flags[0] & IP_CT_TCP_FLAG_BE_LIBERAL != 0)
+        && entry.status & IPS_DST_NAT == 0
+        && host.addresses.contains_key(&entry.original.destination.ip())
 }
 
 /// Conntrack does not store the input interface, so this takes that of the route to the source.
@@ -84,11 +96,15 @@ pub(crate) fn for_each_inbound(
     mut each: impl FnMut(&Entry, &str),
 ) -> Result<(), NetlinkError> {
     let mut interfaces = Interfaces::open()?;
+    let listening =
+        LazyCell::new(|| ports::read_tcp_tables().map(|tables| ports::listening_ports(&tables)));
+    let lacks_listener = |port| listening.as_ref().is_ok_and(|ports| !ports.contains(&port));
     conntrack::dump(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, conntrack::Filter::All, |entry| {
         let packet = first_packet(entry);
         if is_canary_client(packet.from)
             || !has_completed(entry, filter.host)
             || filter.is_from_cluster(packet.from)
+            || (may_be_reversed(entry, filter.host) && lacks_listener(packet.to.port()))
         {
             return;
         }

@@ -1,9 +1,12 @@
 //! Observe, suggest, enforce.
 
 use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use anyhow::ensure;
 use serde_json::json;
+use weft_lab::netns::Netns;
 use weft_proto::api::firewall::FirewallMode;
 use weft_proto::api::flows::Flows;
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
@@ -102,4 +105,31 @@ fn the_connections_of_the_load_balancer_and_of_its_canary_need_no_rule() -> Resu
     ensure!(!suggestion.text.contains("# observed"), "{}", suggestion.text);
     lab.api()?.put(&resource("NodeFirewall", "default", &json!({"mode": "Enforce"})))?;
     held.survive(|| run_agent(node, "firewall apply")?.assert_output(0, &["enforcing"])).map(drop)
+}
+
+#[test]
+fn connections_that_are_older_than_conntrack_count_only_if_they_are_inbound() -> Result {
+    let lab = Lab::start(1)?;
+    let node = lab.node(1).netns();
+    let connect = |client: &Netns, server: &Netns, to: SocketAddr| -> Result<_> {
+        let listener = server.run(|| TcpListener::bind(to))??;
+        Ok((client.run(|| TcpStream::connect(to))??, listener.accept()?.0, listener))
+    };
+    let (own_client, remote_server, _) =
+        connect(&node, &lab.stranger, SocketAddr::new(STRANGER[0].parse()?, 5000))?;
+    let (remote_client, own_server, _listener) = connect(&lab.stranger, &node, lab.port(5001))?;
+    node.exec(&["conntrack", "-F"])?;
+    for (remote, own) in [(&remote_server, &own_client), (&remote_client, &own_server)] {
+        // Conntrack marks the entry as assured at the third packet.
+        for (mut from, mut to) in [(remote, own), (own, remote), (remote, own)] {
+            from.write_all(b"!")?;
+            to.set_read_timeout(Some(WAIT_TIMEOUT))?;
+            to.read_exact(&mut [0])?;
+        }
+    }
+
+    let suggestion = run_agent(lab.node(1), "firewall suggest")?;
+    suggestion.assert_output(0, &["[5001]"])?;
+    ensure!(suggestion.text.matches("# observed").count() == 1, "{}", suggestion.text);
+    lab.enforce(json!({"allow": [{"ports": [5001]}]}))
 }
