@@ -15,7 +15,7 @@ use super::bootstrap::{PeerResponse, check_seat_claim, truncate_members};
 use super::bootstrap_step::{STARTUP_GRACE_PERIOD, Step, next_step};
 use super::core::{Core, RunningEngine};
 use super::error::ConsensusError;
-use super::store::SeatAssignment;
+use super::store::{Db, SeatAssignment};
 use super::sync::UNKNOWN_POSITION;
 use super::wait_reasons::{QueryRound, WaitReason};
 use weft_host::machine;
@@ -55,12 +55,12 @@ pub(crate) async fn run_bootstrap(core: Arc<Core>) {
     match core.stored_seat().await {
         Ok(Some(seated)) => {
             let resumed = async {
-                let running = core.start_engine(seated).await?;
-                // The last run may have stopped between taking the seat and initializing the log.
-                if core.bootstrap.plan.own_seat == Some(seated.raft_id)
-                    && core.bootstrap.plan.id == seated.bootstrap_id
-                {
-                    core.initialize_log(&running).await?;
+                // The last run may have stopped between taking the seat and the first election.
+                let is_bootstrap_seat = core.bootstrap.plan.own_seat == Some(seated.raft_id)
+                    && core.bootstrap.plan.id == seated.bootstrap_id;
+                let running = core.start_engine(seated, is_bootstrap_seat).await?;
+                if is_bootstrap_seat {
+                    core.start_first_election(&running).await?;
                 }
                 Ok::<(), ConsensusError>(())
             };
@@ -169,12 +169,12 @@ impl Core {
         let Some(mine) = self.bootstrap.plan.own_seat else { return Ok(()) };
         self.voting.seats.bind(bind).await?;
         let seated = SeatAssignment { raft_id: mine, bootstrap_id: self.bootstrap.plan.id };
-        let running = self.start_engine(seated).await?;
-        self.initialize_log(&running).await
+        let running = self.start_engine(seated, true).await?;
+        self.start_first_election(&running).await
     }
 
-    async fn initialize_log(&self, running: &RunningEngine) -> Result<(), ConsensusError> {
-        let engine = |e: &dyn std::fmt::Display| ConsensusError::Engine(e.to_string());
+    /// Starts an election when it is this seat's turn, unless this node has voted by then.
+    async fn start_first_election(&self, running: &RunningEngine) -> Result<(), ConsensusError> {
         let turn = self
             .bootstrap
             .plan
@@ -183,18 +183,12 @@ impl Core {
             .position(|seat| Some(*seat) == self.bootstrap.plan.own_seat);
         let turn = u32::try_from(turn.unwrap_or(0)).unwrap_or(0);
         let start = Instant::now();
-        // Stop waiting if an earlier seat has been elected and has sent the first entries.
-        while start.elapsed() < ELECTION_STAGGER_DELAY * turn
-            && !running.engine.is_initialized().await.map_err(|e| engine(&e))?
-        {
+        while self.db.run(Db::vote).await?.is_none() {
+            if start.elapsed() >= ELECTION_STAGGER_DELAY * turn {
+                let result = running.engine.trigger().elect().await;
+                return result.map_err(|e| ConsensusError::Engine(e.to_string()));
+            }
             tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        if !running.engine.is_initialized().await.map_err(|e| engine(&e))? {
-            running
-                .engine
-                .initialize(self.bootstrap.plan.seats.clone())
-                .await
-                .map_err(|e| engine(&e))?;
         }
         Ok(())
     }

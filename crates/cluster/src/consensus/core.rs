@@ -192,10 +192,11 @@ impl Core {
     }
 
     /// Starts the Raft engine in the given seat (a slot in the Raft membership), unless it is
-    /// already running. The seat is persisted first.
+    /// already running. The seat is persisted first, and for a bootstrap seat also the initial membership.
     pub(crate) async fn start_engine(
         &self,
         seated: SeatAssignment,
+        is_bootstrap_seat: bool,
     ) -> Result<Arc<RunningEngine>, ConsensusError> {
         let _guard = self.voting.start_lock.lock().await;
         if let Some(running) = self.running() {
@@ -213,6 +214,10 @@ impl Core {
                     stored.raft_id
                 )));
             }
+        }
+        if is_bootstrap_seat {
+            let seats = self.bootstrap.plan.seats.clone();
+            self.db.run(move |db| db.initialize_log(seats)).await?;
         }
         self.launch(seated).await
     }

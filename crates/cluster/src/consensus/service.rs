@@ -146,6 +146,6 @@ impl Core {
             return not_yet("this node does not know the cluster of the sender yet");
         }
         let seated = SeatAssignment { raft_id: message.to, bootstrap_id: message.bootstrap_id };
-        self.start_engine(seated).await.map_err(internal)
+        self.start_engine(seated, false).await.map_err(internal)
     }
 }

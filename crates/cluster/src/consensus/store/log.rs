@@ -1,18 +1,18 @@
 //! Storage for the Raft log and vote.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex};
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{AnyError, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::{AnyError, EntryPayload, OptionalSend, RaftLogReader, StorageIOError};
 use redb::{ReadableDatabase, ReadableTable};
 use weft_proto::id::RaftId;
 
 use super::{COMMITTED, Db, LOG, META, PURGED, VOTE};
 use crate::consensus::error::StoreError;
-use crate::consensus::types::{Entry, LogId, StorageError, TypeConfig, Vote};
+use crate::consensus::types::{Entry, LogId, Seat, StorageError, TypeConfig, Vote};
 use weft_host::lock;
 
 /// Implements [`RaftLogStorage`] on the shared redb file.
@@ -80,6 +80,18 @@ impl Db {
     /// ID, so that no other node relies on it.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
         Ok(self.vote()?.is_none() && self.log_state()?.last_log_id.is_none())
+    }
+
+    /// Writes the initial membership as the first entry, if the log [is unused](Self::is_unused).
+    ///
+    /// openraft's `initialize` writes the same entry, but refuses once the node has voted. If the first
+    /// candidate then died, no other node would know the voters, and none could start an election.
+    pub(crate) fn initialize_log(&self, seats: BTreeMap<RaftId, Seat>) -> Result<(), StoreError> {
+        if !self.is_unused()? {
+            return Ok(());
+        }
+        let payload = EntryPayload::Membership(seats.into());
+        self.log_append(&[Entry { log_id: LogId::default(), payload }])
     }
 
     /// Returns the log entries in an index range.

@@ -65,6 +65,8 @@ async fn a_new_cluster_tolerates_a_failure_in_any_start_order() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_dies_during_the_bootstrap_does_not_block_it() {
     let world = World::default();
+    // With latency, the first candidate dies after the others have voted, and before it sends an entry.
+    world.set_lag(Duration::from_millis(100));
     let mut nodes = world.cluster(ABC).await;
     until("all seats are taken", || nodes.iter().all(|n| n.h().core.running().is_some())).await;
     assert!(nodes.iter().all(|n| n.h().ledger().cluster().is_none()));
