@@ -57,7 +57,8 @@ ifeq ($(shell id -u),0)
 SUDO :=
 else
 SUDO := sudo -E
-export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
+# Some tests run cargo, and sudo's own PATH lacks the user's Rust toolchain.
+export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := $(SUDO) --preserve-env=PATH
 endif
 
 .PHONY: programs build lab demo test suites bench book image release version scripts fuzz kubernetes engines
