@@ -64,6 +64,7 @@ pub struct ApiServer {
     netns: Option<Netns>,
     command_tx: Option<commands::UnboundedSender<Command>>,
     thread: Option<JoinHandle<()>>,
+    thread_id: nix::unistd::Pid,
 }
 
 /// Configures and starts an [`ApiServer`].
@@ -126,9 +127,13 @@ impl Builder {
         });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (command_tx, inbox) = commands::unbounded_channel();
+        let (thread_id_tx, thread_id_rx) = mpsc::channel();
         let thread = std::thread::Builder::new().name("apiserver".to_owned()).spawn({
             let shared = Arc::clone(&shared);
-            move || runtime.block_on(server::run(shared, inbox))
+            move || {
+                let _ = thread_id_tx.send(nix::unistd::gettid());
+                runtime.block_on(server::run(shared, inbox));
+            }
         })?;
         let mut server = ApiServer {
             shared,
@@ -136,6 +141,7 @@ impl Builder {
             netns: self.netns,
             command_tx: Some(command_tx),
             thread: Some(thread),
+            thread_id: thread_id_rx.recv()?,
         };
         for namespace in ["default", "kube-system", "kube-public", "kube-node-lease"] {
             server.put(&objects::namespace(namespace, &[]))?;
@@ -161,6 +167,15 @@ impl ApiServer {
             catalog: Catalog::default(),
             permissions: None,
         }
+    }
+
+    /// Raises the CPU priority of the server's only thread. Beside the many threads of other tests, it
+    /// could not serve a large cluster's lists within the agents' timeout.
+    pub fn raise_priority(&self) -> Result<()> {
+        let mut renice = std::process::Command::new("renice");
+        let output = renice.args(["-15", "-p", &self.thread_id.to_string()]).output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        Ok(())
     }
 
     /// Returns the listen address, even while the server is stopped.

@@ -81,6 +81,7 @@ fn ensure_node_lists(delta: &Counts, lists: u64) -> Result {
 #[test]
 fn five_thousand_nodes_cause_no_request_storm() -> Result {
     let mut cluster = Cluster::builder().nodes(AGENTS).kubernetes().stopped().start()?;
+    cluster.api()?.raise_priority()?;
     for number in 0..OTHER_NODES {
         put_node_with_pod(cluster.api()?, number)?;
     }
