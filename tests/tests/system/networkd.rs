@@ -14,7 +14,7 @@ const NETWORKD_SCRIPT: &str = r"mount -t tmpfs tmpfs /run
     mount -t sysfs -o ro sysfs /sys
     mkdir -p /etc/systemd/network /run/systemd
     printf '[Match]\nName=managed\n[Network]\nKeepConfiguration=no\n' >/etc/systemd/network/0.network
-    SYSTEMD_LOG_TARGET=console exec /lib/systemd/systemd-networkd";
+    SYSTEMD_LOG_LEVEL=debug SYSTEMD_LOG_TARGET=console exec /lib/systemd/systemd-networkd";
 /// Diverts pod traffic, so that weft needs a rule. Like weft's, these rules have the protocol `kernel`.
 const FOREIGN_ROUTING: &str = "route add default dev eth0 table 100
     rule add priority 200 lookup 100 proto kernel

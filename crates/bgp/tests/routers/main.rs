@@ -164,6 +164,8 @@ fn bfd_removes_the_routes_of_a_frozen_speaker(router: Router) {
     let peer = PeerConfig { bfd: BFD, graceful_restart: RESTART_TIME, ..ipv4_peer() };
     let lab = Lab::announce(router, &peer, &routes(2));
     wait_for_bfd(&lab);
+    // FRR 10 ignores a BFD failure in the second in which the BGP session was established.
+    lab.wait("one second of uptime", || !lab.show_neighbors().contains("up for 00:00:00"));
     let guard = lab.freeze_speaker();
     println!("{router:?}: removed a frozen speaker's routes in {:?}", lab.wait_for_routes(0));
     drop(guard);
