@@ -3,9 +3,11 @@
 
 use std::fs;
 use std::net::{IpAddr, TcpListener};
+use std::os::fd::AsRawFd;
 use std::process::Output;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::socket::{Shutdown, shutdown};
 use serde_json::json;
 use weft_lab::cni_cache::CACHE_DIR_NAME;
 use weft_lab::pods::{CniCall, Shim};
@@ -93,7 +95,8 @@ fn canal_is_not_taken_over_while_calico_node_runs() -> Result<()> {
     let felix = node.netns().run(|| TcpListener::bind("127.0.0.1:9099"))??;
     let output = obstacles(node)?;
     ensure!(output.contains("calico-node is running"), "{output}");
-    drop(felix);
+    // Closing is not enough while a process that another test has forked holds the socket.
+    shutdown(felix.as_raw_fd(), Shutdown::Both)?;
     assert_eq!(obstacles(node)?, "");
     // Plain Calico has the same plugins, but its own routing.
     node.exec(&["ip", "link", "del", "flannel.1"])?;
