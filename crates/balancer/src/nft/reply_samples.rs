@@ -4,10 +4,11 @@
 //! sample the replies to real clients. A sample is in [`COPIED_REPLIES`] before `dup`, and also in
 //! [`SENT_REPLIES`] once a copy has reached the chain `leaving`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use weft_host::active_since::ActiveSince;
 use weft_netlink::codec::{be16, ip};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
@@ -53,7 +54,7 @@ impl RuleBuilder<'_> {
 #[derive(Default)]
 pub(super) struct DropDetector {
     /// The samples that are missing from [`SENT_REPLIES`], and since when.
-    missing: BTreeMap<Sample, Instant>,
+    missing: ActiveSince<Sample>,
     /// The sample to report, and when it was last missing.
     reported: Option<(Sample, Instant)>,
 }
@@ -79,13 +80,13 @@ impl DropDetector {
         sent: &BTreeSet<Sample>,
         now: Instant,
     ) -> Option<Sample> {
-        let since = |sample| self.missing.get(sample).copied().unwrap_or(now);
-        self.missing = copied.difference(sent).map(|sample| (*sample, since(sample))).collect();
+        self.missing.update(copied.difference(sent).copied(), now);
         // Only another drop keeps a sample beyond its timeout. A single loss needs no action.
-        let repeated = self.missing.iter().find(|(_, since)| now - **since > COPIED_REPLY_TIMEOUT);
+        let beyond_timeout = COPIED_REPLY_TIMEOUT + Duration::from_nanos(1);
+        let repeated = self.missing.active_for(beyond_timeout, now).next();
         let recent =
             self.reported.filter(|(sample, at)| now - *at < HOLD_TIME && !sent.contains(sample));
-        self.reported = repeated.map(|(sample, _)| (*sample, now)).or(recent);
+        self.reported = repeated.map(|sample| (sample, now)).or(recent);
         self.reported.map(|(sample, _)| sample)
     }
 }
