@@ -19,7 +19,7 @@ fi
 # Every page of the binary adds to its startup time.
 export CARGO_PROFILE_RELEASE_LTO=fat
 cargo build --locked --profile "$profile" --target "$target" "$@" -p weft-cni-shim --bin weft
-# Do not overwrite FILE in place: it may be a hard link to one of cargo's files. Without musl,
-# cargo's output may already be FILE, and `cp` fails if source and destination are the same.
+# Do not overwrite FILE in place: it may be a hard link to one of cargo's files. Leave an identical
+# FILE alone: running tests may use it, and without musl, it may be cargo's output itself.
 built=target/$target/$profile/weft
-[ "$built" = "$file" ] || cp --remove-destination "$built" "$file"
+cmp --silent "$built" "$file" || cp --remove-destination "$built" "$file"
