@@ -11,7 +11,6 @@ mkdir -p target
 ulimit -Sn "$(ulimit -Hn)"
 
 hide_passing_output() {
-    awk '/^successes:$/ { hidden = 1 } /^failures:$|^test result: / { hidden = 0 }
-        !hidden { print; fflush() }'
+    sed --unbuffered -E '/^successes:$/,/^failures:$|^test result: / { /^failures:$|^test result: /!d }'
 }
 $cargo --no-fail-fast -- --test-threads 4 --show-output "$@" 2>&1 | tee "$log" | hide_passing_output
