@@ -277,7 +277,7 @@ bench-check: build
 	@bash tests/setup.sh bench
 	@previous=$$(bash tests/upgrade/previous $(FROM)) && \
 	    $(SUDO) env WEFT_PREVIOUS_BIN_DIR=$$previous WEFT_BIN_DIR=$(CURDIR)/target/$(TRIPLE)/release \
-	    ROUNDS="$(or $(ROUNDS),9)" RENEW="$(RENEW)" $(BIN)/bench check
+	    ROUNDS="$(or $(ROUNDS),13)" RENEW="$(RENEW)" $(BIN)/bench check
 
 bench-services: kubernetes
 bench-docker: engines
