@@ -19,7 +19,7 @@ fi
 # Every page of the binary adds to its startup time.
 export CARGO_PROFILE_RELEASE_LTO=fat
 cargo build --locked --profile "$profile" --target "$target" "$@" -p weft-cni-shim --bin weft
-# Do not overwrite FILE in place: it may be a hard link to one of cargo's files. Leave an identical
-# FILE alone: running tests may use it, and without musl, it may be cargo's output itself.
+# Do not overwrite FILE in place: it may be a hard link to one of cargo's files. Without musl, it may
+# be cargo's output itself. Leave an identical FILE alone, because running tests may use it.
 built=target/$target/$profile/weft
-cmp --silent "$built" "$file" || cp --remove-destination "$built" "$file"
+[ "$built" = "$file" ] || cmp --silent "$built" "$file" || cp --remove-destination "$built" "$file"
