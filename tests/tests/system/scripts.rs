@@ -32,7 +32,10 @@ impl MockMachine {
     fn run(&self, script: &str, arguments: &[&str]) -> Result<String> {
         let inherited_path = env::var_os("PATH").unwrap_or_default();
         let path = iter::once(self.0.to_path_buf()).chain(env::split_paths(&inherited_path));
+        // Background jobs inherit descriptor 9, so `output` waits for them too. A job that outlived
+        // the mocks would run the real commands.
         let output = Command::new("bash")
+            .args(["-c", "exec bash \"$@\" 9>&2", "-"])
             .arg(manifest::path(script))
             .args(arguments)
             .current_dir(&*self.0)
@@ -177,6 +180,18 @@ fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
         ensure!(failing.run(".ci/run", &[]).is_err(), "a failure of {target} is ignored");
         ensure!(failing.calls(&format!("make {target}\n"))? == 1, "{target} is retried");
     }
+    Ok(())
+}
+
+#[test]
+fn a_failed_ci_run_stops_its_background_jobs() -> Result {
+    let make = "case $1 in
+        lint) touch ~/started; /bin/sleep 60; echo survived >>~/calls ;;
+        deny) until [ -e ~/started ]; do /bin/sleep 0.1; done; exit 1 ;;
+    esac";
+    let machine = MockMachine::new(&[("cargo", ""), ("make", make)])?;
+    ensure!(machine.run(".ci/run", &[]).is_err(), "the failure is ignored");
+    ensure!(machine.calls("survived")? == 0, "a background job outlived the run");
     Ok(())
 }
 
