@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_host::{aligned_timer, lock, machine};
+use weft_netlink::conntrack::uapi::IPS_SRC_NAT;
 use weft_netlink::conntrack::{self, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::api::Reason;
@@ -17,7 +18,8 @@ use crate::problem::Problem;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a check is this many times as long as the check, up to [`MAX_CHECK_INTERVAL`].
 const CHECK_COOLDOWN_FACTOR: u32 = 100;
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Shorter than conntrack's UDP timeout of 30 s, so that a burst cannot expire between two checks.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// The kernel gives up its search for a free port before all ports are in use.
 const WARNING_THRESHOLD_PERCENT: usize = 80;
 
@@ -43,7 +45,8 @@ pub(crate) async fn monitor(outputs: &Outputs) {
 /// Returns a problem if the connections to one destination use most ports of a share.
 fn find_shortage(share_sizes: &BTreeMap<IpAddr, usize>) -> Result<Option<Problem>, NetlinkError> {
     let mut counts = HashMap::<(IpAddr, SocketAddr, u8), usize>::new();
-    conntrack::dump(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, Filter::All, |entry| {
+    let with_snat = Filter::Status { mask: IPS_SRC_NAT, value: IPS_SRC_NAT };
+    conntrack::dump(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, with_snat, |entry| {
         let source = entry.reply.destination.ip();
         if share_sizes.contains_key(&source) {
             *counts.entry((source, entry.reply.source, entry.reply.protocol)).or_default() += 1;
