@@ -39,7 +39,7 @@ impl RuleBuilder<'_> {
             "send-reply",
             large
                 .into_iter()
-                .chain(jump_if_sample("sample-copied"))
+                .chain(jump_if_sample("sample-reply"))
                 .chain([rule().goto("send-copy")]),
         ));
         chains.extend(self.sample_chains());
@@ -188,6 +188,7 @@ impl RuleBuilder<'_> {
         let symmetric = [
             rule().jump("find-hop-reply"),
             self.lookup(gateway_key(), UPLINK_GATEWAYS).goto("to-gateway"),
+            rule().goto("reply-leaves"),
         ];
         let to_gateway =
             [rule().jump("prepare-copy"), self.send_to_gateway(gateway_key(), UPLINK_GATEWAYS)];
@@ -195,10 +196,7 @@ impl RuleBuilder<'_> {
             ChainSpec::new("reply", reply),
             ChainSpec::new("reply-leaves", jump_if_sample("sample-sent")),
             ChainSpec::new("symmetric-reply", symmetric),
-            ChainSpec::new(
-                "to-gateway",
-                jump_if_sample("sample-copied").into_iter().chain(to_gateway),
-            ),
+            ChainSpec::new("to-gateway", to_gateway),
         ]
     }
 
@@ -220,8 +218,7 @@ impl RuleBuilder<'_> {
             rule().jump("prepare-copy"),
         ]);
         // A client without a route is not sampled, because a blackhole route is a deliberate ban.
-        rules
-            .extend(reply_samples::candidates().map(|rule| rule.has_route().jump("sample-copied")));
+        rules.extend(reply_samples::candidates().map(|rule| rule.has_route().jump("sample-reply")));
         rules.push(self.send_to_gateway(gateway_key(rule()), UPLINK_GATEWAYS));
         // The kernel routes no packet whose source is local, as a floating IP can be.
         let copy =

@@ -99,9 +99,9 @@ pub(super) const POD_CLASSES: &str = "pod-classes";
 pub(super) const NODES: &str = "nodes";
 /// Maps the port of the canary's probes to this node's canary.
 pub(super) const CANARY: &str = "canary";
-/// A frontend, and a client to which this node has recently copied a reply.
-pub(super) const COPIED_REPLIES: &str = "copied-replies";
-/// The elements of [`COPIED_REPLIES`] whose copy has reached postrouting.
+/// A frontend, and a client to which this node has recently tried to forward a reply.
+pub(super) const SAMPLED_REPLIES: &str = "sampled-replies";
+/// The elements of [`SAMPLED_REPLIES`] whose reply has reached postrouting.
 pub(super) const SENT_REPLIES: &str = "sent-replies";
 
 pub(super) const FLOW_TIMEOUT: Duration = Duration::from_secs(180);
@@ -121,12 +121,12 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(40);
 const MAX_ORPHANS: u32 = 65_536;
 const SINK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SINK_PORTS: u32 = 4096;
-const MAX_COPIED_REPLIES: u32 = 256;
+const MAX_SAMPLED_REPLIES: u32 = 256;
 /// Longer than the interval of a DNS client's retries.
-pub(super) const COPIED_REPLY_TIMEOUT: Duration = Duration::from_secs(6);
-/// [`SENT_REPLIES`] must never be full, and its elements must outlast those of [`COPIED_REPLIES`].
+pub(super) const SAMPLED_REPLY_TIMEOUT: Duration = Duration::from_secs(6);
+/// [`SENT_REPLIES`] must never be full, and its elements must outlast those of [`SAMPLED_REPLIES`].
 /// Otherwise, a sent reply would count as dropped.
-const MAX_SENT_REPLIES: u32 = 4 * MAX_COPIED_REPLIES;
+const MAX_SENT_REPLIES: u32 = 4 * MAX_SAMPLED_REPLIES;
 const SENT_REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
@@ -178,7 +178,8 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(NODES, &[ip], &[]),
         SetSpec::new(CANARY, &[PORT], &[ip, PORT]),
         SetSpec::new(SINK_SET, &[PORT], &[]).dynamic(MAX_SINK_PORTS, SINK_TIMEOUT),
-        by_frontend(COPIED_REPLIES, &[ip], &[]).dynamic(MAX_COPIED_REPLIES, COPIED_REPLY_TIMEOUT),
+        by_frontend(SAMPLED_REPLIES, &[ip], &[])
+            .dynamic(MAX_SAMPLED_REPLIES, SAMPLED_REPLY_TIMEOUT),
         by_frontend(SENT_REPLIES, &[ip], &[]).dynamic(MAX_SENT_REPLIES, SENT_REPLY_TIMEOUT),
     ]
 }

@@ -120,6 +120,8 @@ stages! {
 
     /// Sees routed packets before any rule can drop them.
     TapForwarding: TAP, "forwarding", Filter, FORWARD, -1000;
+    /// Samples the replies to the load balancer's clients before the host's rules can drop them.
+    BalancerSampling: BALANCER, "sampling", Filter, FORWARD, RAW;
     /// Runs before the rules that select flows for the fast path.
     DnsForward: DNS, "forward", Filter, FORWARD, -160;
     /// The data plane's filter.

@@ -31,15 +31,20 @@ fn is_answered(client: &Netns, family: Family, transport: Transport) -> Result<b
     Ok(client.run(|| Connection::open(transport, to, REQUEST_TIMEOUT)?.request())?.is_ok())
 }
 
-/// Blocks the client in a node's `OUTPUT` chain, and then adds the rule that the manual recommends.
-fn check_drop_is_reported(number: usize, family: Family, transport: Transport) -> Result {
+/// Blocks the client in a chain of a node, and then adds the rules that the manual recommends.
+fn check_drop_is_reported(
+    number: usize,
+    chain: &str,
+    family: Family,
+    transport: Transport,
+) -> Result {
     let (lab, client) = start()?;
     let (node, frontend, address) =
         (lab.node(number), VIP.at(family)?, DISTANT_IP.at(family)?.ip());
     let program = if family.is_ipv6() { "ip6tables-nft" } else { "iptables-nft" };
-    let insert = |rule: String| node.exec(&["sh", "-c", &format!("{program} -I OUTPUT {rule}")]);
+    let insert = |rule: String| node.exec(&["sh", "-c", &format!("{program} -I {rule}")]);
 
-    insert(format!("-d {address} -j DROP"))?;
+    insert(format!("{chain} -d {address} -j DROP"))?;
     let protocol = format!("{transport:?}").to_uppercase();
     let expected = format!("{protocol} replies from {frontend} to {address},");
     wait_until("the node to report the drop", CONDITION_TIMEOUT, || {
@@ -50,7 +55,8 @@ fn check_drop_is_reported(number: usize, family: Family, transport: Transport) -
         Ok(true)
     })?;
 
-    insert(format!("-s {} -m conntrack --ctstate UNTRACKED -j ACCEPT", frontend.ip()))?;
+    insert(format!("FORWARD -m conntrack --ctorigdst {} --ctdir REPLY -j ACCEPT", frontend.ip()))?;
+    insert(format!("OUTPUT -s {} -m conntrack --ctstate UNTRACKED -j ACCEPT", frontend.ip()))?;
     wait_until("the condition to end under traffic", CONDITION_TIMEOUT, || {
         Ok(is_answered(&client, family, transport)?
             && find_condition(&node.status()?, &Reason::RepliesDropped).is_none())
@@ -60,12 +66,29 @@ fn check_drop_is_reported(number: usize, family: Family, transport: Transport) -
 
 #[test]
 fn an_output_rule_on_the_owner_is_reported() -> Result {
-    check_drop_is_reported(OWNER, Family::V6, Transport::Tcp)
+    check_drop_is_reported(OWNER, "OUTPUT", Family::V6, Transport::Tcp)
 }
 
 #[test]
 fn an_output_rule_on_the_pods_node_is_reported() -> Result {
-    check_drop_is_reported(POD_NODE, Family::V4, Transport::Udp)
+    check_drop_is_reported(POD_NODE, "OUTPUT", Family::V4, Transport::Udp)
+}
+
+#[test]
+fn a_forward_rule_on_the_pods_node_is_reported() -> Result {
+    check_drop_is_reported(POD_NODE, "FORWARD", Family::V6, Transport::Tcp)
+}
+
+#[test]
+fn a_reply_that_leaves_directly_from_the_pods_node_counts_as_sent() -> Result {
+    let (lab, client) = start()?;
+    lab.move_to(VIP, POD_NODE)?;
+    wait_until("the reply to be recorded", CONDITION_TIMEOUT, || {
+        ensure!(is_answered(&client, Family::V4, Transport::Udp)?, "no reply");
+        let sent = lab.node(POD_NODE).exec(&["nft", "list set ip weft-lb sent-replies"])?;
+        Ok(sent.contains(DISTANT_IP.0[0]))
+    })
+    .map(drop)
 }
 
 #[test]
@@ -73,7 +96,7 @@ fn a_banned_client_is_not_sampled() -> Result {
     let (lab, client) = start()?;
     let (owner, address) = (lab.node(OWNER), DISTANT_IP.0[0]);
     let is_sampled = || -> Result<bool> {
-        Ok(owner.exec(&["nft", "list set ip weft-lb copied-replies"])?.contains(address))
+        Ok(owner.exec(&["nft", "list set ip weft-lb sampled-replies"])?.contains(address))
     };
     for (ban, [add, delete]) in [
         (format!("ip route % blackhole {address}"), ["add", "del"]),
