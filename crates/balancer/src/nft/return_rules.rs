@@ -211,10 +211,12 @@ impl RuleBuilder<'_> {
         let gateway_key = |rule| self.load_source_and_link(rule, Rule::load_route_oif_index);
         let from_egress_ip = self.is_from_any_of(rule(), EGRESS_IPS);
         let link = self.load_source_and_link(from_egress_ip, Rule::load_route_oif_index);
+        let source = self.load_virtual_ip(rule(), Headers::Reply);
         rules.extend([
             // Other nodes' pods must not reach this node's private networks.
             discard(link.not_in(&self.names.get(EGRESS_LINKS), REG)),
-            rule().jump("find-hop-reply"),
+            // The owner's stored hop may date from before it took over, and would send the reply back.
+            source.not_in(&self.names.get(OWNED), REG).jump("find-hop-reply"),
             rule().jump("prepare-copy"),
         ]);
         // A client without a route is not sampled, because a blackhole route is a deliberate ban.

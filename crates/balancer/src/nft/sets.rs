@@ -77,6 +77,8 @@ pub(super) const SENDERS: &str = "senders";
 pub(super) const SENDER_PAIRS: &str = "sender-pairs";
 /// Maps a LoadBalancer IP to its layer 2 owner, if that is another node that passes on replies.
 pub(super) const OWNERS: &str = "owners";
+/// The virtual IPs whose layer 2 owner is this node.
+pub(super) const OWNED: &str = "owned";
 /// A virtual IP, and the node to which replies go without an element in [`HOPS`].
 pub(super) const DEFAULT_HOPS: &str = "default-hops";
 /// Maps a connection to its previous hop.
@@ -166,6 +168,7 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(SENDERS, &[ETHER], &[CLASSID]),
         SetSpec::new(SENDER_PAIRS, &[ETHER, CLASSID], &[]),
         SetSpec::new(OWNERS, &[ip], &[CLASSID]),
+        SetSpec::new(OWNED, &[ip], &[]),
         SetSpec::new(DEFAULT_HOPS, &[ip, CLASSID], &[]),
         by_flow(HOPS, &[CLASSID]).dynamic(MAX_FLOWS, HOP_TIMEOUT),
         SetSpec::new(UPLINK_GATEWAYS, &[ip, IFINDEX], &[ip]),
@@ -329,6 +332,9 @@ fn return_path_elements(
         let hop = encode_node(NodeKey::of(owner.unwrap_or(&context.cluster.me)));
         all.push(element(DEFAULT_HOPS, &[&key, &hop], &[]));
         all.extend(owner.map(|_| element(OWNERS, &[&key], &hop)));
+        if context.history.owner(address) == Some(&context.cluster.me) {
+            all.push(element(OWNED, &[&key], &[]));
+        }
         if ip.egress.is_some() {
             let own = context.lan.interface(address, ip.pool).map(|interface| interface.index);
             let links = default_links.iter().copied().chain(own);

@@ -116,6 +116,39 @@ fn a_server_can_push_to_a_silent_client_after_a_failover() -> Result {
     Ok(client.read_exact(&mut vec![0; 1 << 20])?)
 }
 
+/// After the first move, the requests search the ring. The nodes on their way store a previous hop.
+#[test]
+fn a_server_can_push_to_a_silent_client_after_a_search_and_another_move() -> Result {
+    let lab = Lab::with_service()?;
+    let listener = lab.pods[2].netns().run(|| TcpListener::bind(("::", ECHO_PORT + 1)))??;
+    // The order of the ring decides which of these sequences could form a loop.
+    for owners in [[1, 2, 3], [2, 1, 3], [1, 2, 1], [2, 1, 2]] {
+        lab.move_to(VIP, owners[0])?;
+        lab.put_endpoints("c")?;
+        lab.wait_servers(VIP, &[3])?;
+        let mut connections = Vec::new();
+        for address in VIP.0.into_iter().cycle().take(20) {
+            let client = lab.outside().run(|| TcpStream::connect((address, 81)))??;
+            connections.push((client, listener.accept()?.0));
+        }
+        lab.put_endpoints("abC")?;
+        lab.wait_servers(VIP, &[1, 2])?;
+        lab.move_to(VIP, owners[1])?;
+        connections.iter().try_for_each(|(client, server)| transfer_byte(client, server))?;
+        lab.move_to(VIP, owners[2])?;
+        for (client, server) in &connections {
+            transfer_byte(server, client).with_context(|| format!("owners {owners:?}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn transfer_byte(mut from: &TcpStream, mut to: &TcpStream) -> Result {
+    from.write_all(b"?")?;
+    to.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    Ok(to.read_exact(&mut [0])?)
+}
+
 #[test]
 fn agent_restarts_neither_move_an_address_nor_lose_a_packet() -> Result {
     let mut lab = Lab::with_service()?;
