@@ -7,7 +7,7 @@
 //!
 //! The *previous hop* of a connection is the node that last sent one of its packets here, or this node if
 //! the client did. Usually that is the address's layer 2 owner, and no per-connection state is needed.
-//! Any other previous hop is stored in the map [`HOPS`].
+//! Any other previous hop is stored in the map [`HOPS`]. On the owner, `returned` skips `find-hop`.
 //!
 //! Between rules, the chosen node's number is kept in the packet's tc priority.
 

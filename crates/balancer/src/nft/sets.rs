@@ -19,7 +19,7 @@ use crate::plan::buckets::{ENDPOINT_BUCKETS, assign_buckets, select_range};
 use crate::plan::egress::EgressPlan;
 use crate::plan::frontends::{Backends, Frontend};
 use crate::plan::return_path::{
-    Uplink, can_return_through, remote_owner, select_uplink, source_routed_interface,
+    Uplink, can_return_through, layer2_owner, remote_owner, select_uplink, source_routed_interface,
 };
 
 /// All virtual IPs.
@@ -77,7 +77,7 @@ pub(super) const SENDERS: &str = "senders";
 pub(super) const SENDER_PAIRS: &str = "sender-pairs";
 /// Maps a LoadBalancer IP to its layer 2 owner, if that is another node that passes on replies.
 pub(super) const OWNERS: &str = "owners";
-/// The virtual IPs whose layer 2 owner is this node.
+/// The virtual IPs whose last known layer 2 owner is this node.
 pub(super) const OWNED: &str = "owned";
 /// A virtual IP, and the node to which replies go without an element in [`HOPS`].
 pub(super) const DEFAULT_HOPS: &str = "default-hops";
@@ -332,7 +332,7 @@ fn return_path_elements(
         let hop = encode_node(NodeKey::of(owner.unwrap_or(&context.cluster.me)));
         all.push(element(DEFAULT_HOPS, &[&key, &hop], &[]));
         all.extend(owner.map(|_| element(OWNERS, &[&key], &hop)));
-        if context.history.owner(address) == Some(&context.cluster.me) {
+        if layer2_owner(context, address, ip.pool) == Some(&context.cluster.me) {
             all.push(element(OWNED, &[&key], &[]));
         }
         if ip.egress.is_some() {

@@ -83,15 +83,22 @@ pub(crate) fn can_return_through(context: Context<'_>, node: &str, family: Famil
         && !context.has_node_failed(node)
 }
 
+/// Returns the last known owner of an address that is announced on a LAN of this node.
+pub(crate) fn layer2_owner<'a>(
+    context: Context<'a>,
+    address: IpAddr,
+    pool: &Pool,
+) -> Option<&'a str> {
+    context.lan.interface(address, pool)?;
+    context.history.owner(address)
+}
+
 /// Returns the layer 2 owner of an address, if this node may send through it.
 pub(crate) fn remote_owner<'a>(
     context: Context<'a>,
     address: IpAddr,
     pool: &Pool,
 ) -> Option<&'a str> {
-    context.lan.interface(address, pool)?;
-    context
-        .history
-        .owner(address)
+    layer2_owner(context, address, pool)
         .filter(|owner| can_return_through(context, owner, Family::of(address)))
 }
