@@ -136,6 +136,7 @@ async fn join_mesh(agent: &Arc<StartingBackend>, identity: Identity) -> Result<(
     let mtu = config.mtu.unwrap_or_default();
     let mesh = Mesh::start(mesh_config(config, &boot, identity, session, &boot.underlay, mtu))?;
     serve_peer_queries(&mesh, Arc::downgrade(agent) as Weak<dyn MeshAgent>);
+    mesh.finish_registration();
     let _ = agent.mesh.set(mesh.clone());
     let participate = async {
         if has_raft_log(&config.state_dir) {

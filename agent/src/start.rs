@@ -246,6 +246,7 @@ async fn serve(mut config: Config) -> Result<StopReason> {
         previous_cni,
     };
     let mut running = wire(components, local, token).await?;
+    mesh.finish_registration();
     tracing::info!(node = %me, http = %http_addr, "agent is up");
 
     let ended = tokio::select! {

@@ -125,6 +125,7 @@ impl Wiring {
             canary: optional.canary.clone(),
             conditions: self.conditions.clone(),
         }));
+        web_ui.serve_peers();
         self.tasks.add(web_ui.clone().run());
         web_ui
     }

@@ -15,7 +15,7 @@ use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::{Ack, Failure, LedgerHead, NodeRecord};
 
 use super::net::{CallError, Liveness, MeshView, PeerNet, Service};
-use super::state::{State, lock, read};
+use super::state::{State, lock};
 use super::tasks::send::RequestError;
 use crate::dialling::targets::{self, Phase, Target};
 use crate::membership::duplicate_identity::DuplicateIdentity;
@@ -49,11 +49,13 @@ impl MeshHandle {
 
     /// Registers `service` as the handler of these frame kinds.
     pub fn register(&self, kinds: &[u16], service: &Arc<dyn Service>) {
-        let mut services =
-            self.state.transport.services.write().unwrap_or_else(PoisonError::into_inner);
-        for kind in kinds {
-            services.insert(*kind, Arc::clone(service));
-        }
+        lock(&self.state.transport.services).register(kinds, service);
+    }
+
+    /// Declares that all services are registered. Until then, a request without a service gets
+    /// `BUSY`, because its sender would take `UNKNOWN_KIND` for an older version and give up.
+    pub fn finish_registration(&self) {
+        lock(&self.state.transport.services).finish_registration();
     }
 
     /// Adds targets (peer addresses to dial), or replaces all of them. If any is malformed, the
@@ -330,11 +332,9 @@ impl MeshHandle {
     /// Handles a call to this node itself by invoking the service directly.
     async fn call_self(&self, request: Frame, timeout: Duration) -> Result<Frame, CallError> {
         let node = self.state.own.me;
-        let service = read(&self.state.transport.services).get(&request.kind).cloned();
-        let Some(service) = service else {
-            let message = format!("no service handles frame kind {} on this node", request.kind);
-            return Err(CallError::Rejected(Failure { code: Failure::UNKNOWN_KIND, message }));
-        };
+        let service = lock(&self.state.transport.services)
+            .find(&request, &self.state.own.software)
+            .map_err(CallError::Rejected)?;
         match tokio::time::timeout(timeout, service.handle(node, request)).await {
             Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Ok(Frame::new(&Ack)?),

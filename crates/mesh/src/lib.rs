@@ -173,7 +173,7 @@ impl Mesh {
                 pool: Mutex::default(),
                 next_conn: AtomicU64::new(1),
                 pool_changed: watch::channel(0).0,
-                services: RwLock::new(BTreeMap::new()),
+                services: Mutex::default(),
                 pre_auth: Arc::default(),
                 notify_permits: Arc::new(Semaphore::new(512)),
                 socket_closed: watch::channel(false).0,

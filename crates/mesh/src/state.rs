@@ -12,7 +12,7 @@ use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::NodeRecord;
 use weft_proto::wire::v1::{Failure, LedgerHead};
 
-use super::net::{Liveness, Member, MeshView, Service};
+use super::net::{Liveness, Member, MeshView};
 use crate::dialling::targets::Targets;
 use crate::membership::duplicate_identity::{CloneRejections, DuplicateIdentity, IdentityHolders};
 use crate::membership::recent_cluster::RecentClusterMember;
@@ -25,6 +25,7 @@ use crate::transport::name_dispute::NameDispute;
 use crate::transport::pool::Pool;
 use crate::transport::pre_auth::PreAuthLimiter;
 use crate::transport::rejections::{Peer, RejectionLog};
+use crate::transport::services::Services;
 use crate::transport::side_path::SidePath;
 pub use weft_host::lock;
 use weft_host::rate_limit::LogSampler;
@@ -69,7 +70,7 @@ pub(crate) struct Transport {
     pub(crate) next_conn: AtomicU64,
     /// Incremented on every change of the pool.
     pub(crate) pool_changed: watch::Sender<u64>,
-    pub(crate) services: RwLock<BTreeMap<u16, Arc<dyn Service>>>,
+    pub(crate) services: Mutex<Services>,
     /// Limits connections that have not yet authenticated with the cluster key.
     pub(crate) pre_auth: Arc<PreAuthLimiter>,
     /// Limits the number of notifications in flight.

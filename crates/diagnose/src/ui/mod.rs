@@ -179,10 +179,13 @@ impl WebUi {
         gathered
     }
 
-    /// Serves the requests of other nodes, and polls them while a client is watching. Never
-    /// returns.
+    /// Starts to serve the requests of other nodes.
+    pub fn serve_peers(self: &Arc<Self>) {
+        queries::serve(self);
+    }
+
+    /// Records the flow history, and polls other nodes while a client is watching. Never returns.
     pub async fn run(self: Arc<Self>) {
-        queries::serve(&self);
         let record = async {
             if let Some(local) = &self.history {
                 tokio::join!(

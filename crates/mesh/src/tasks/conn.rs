@@ -15,7 +15,7 @@ use super::send::{BusyGuard, NOTIFY_TIMEOUT, RESPONSE_TIMEOUT, send_to_swim};
 use super::{relay, sync};
 use crate::dialling::density::MAX_FULL_MESH_SIZE;
 use crate::membership::swim::Input;
-use crate::state::{State, lock, read};
+use crate::state::{State, lock};
 use crate::transport::auth::printable;
 use crate::transport::pool::{Conn, QUERY_KINDS};
 use crate::transport::rejections::Peer;
@@ -295,7 +295,6 @@ async fn handle(
     frame: Frame,
 ) -> Result<Option<Frame>, Failure> {
     conn.usage.peer_sent.store(true, Ordering::Relaxed);
-    let service = read(&state.transport.services).get(&frame.kind).cloned();
     if frame.is::<Swim>() {
         let Swim(packet) = frame.decode()?;
         send_to_swim(state, Input::Packet(conn.node, packet));
@@ -326,23 +325,17 @@ async fn handle(
         sync::merge_records(state, conn, rumor.records);
         return Ok(None);
     }
-    if let Some(service) = service {
-        conn.record_use(frame.kind);
-        return service.handle(conn.node, frame).await;
+    let service = lock(&state.transport.services).find(&frame, &state.own.software);
+    match service {
+        Ok(service) => {
+            conn.record_use(frame.kind);
+            service.handle(conn.node, frame).await
+        }
+        Err(_) if frame.is::<LedgerHead>() => {
+            state.gossip.on_head.notify(conn.node, frame.decode()?);
+            Ok(None)
+        }
+        Err(_) if frame.is::<Echo>() => Ok(Some(frame)),
+        Err(failure) => Err(failure),
     }
-    if frame.is::<LedgerHead>() {
-        let head = frame.decode()?;
-        state.gossip.on_head.notify(conn.node, head);
-        return Ok(None);
-    }
-    if frame.is::<Echo>() {
-        return Ok(Some(frame));
-    }
-    Err(Failure {
-        code: Failure::UNKNOWN_KIND,
-        message: format!(
-            "frame kind {} version {} is not known to this build ({}); upgrade this node",
-            frame.kind, frame.version, state.own.software
-        ),
-    })
 }

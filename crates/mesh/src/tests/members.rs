@@ -249,6 +249,24 @@ fn dialed_node_is_admitted_once_the_dialer_sends_a_frame() {
 }
 
 #[test]
+fn a_node_is_busy_until_its_services_are_registered() {
+    let a = start(config("a"));
+    let b = start_unregistered(MeshConfig { targets: vec![a.target()], ..config("b") });
+    wait_until("the nodes to connect", || a.liveness_of(b.id()).is_some());
+    let failure_code = |from: &Node| match from.block_on(from.mesh.call(
+        b.id(),
+        frame(ECHO_KIND, vec![]),
+        TEST_TIMEOUT,
+    )) {
+        Err(CallError::Rejected(failure)) => failure.code,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!([&a, &b].map(failure_code), [Failure::BUSY; 2]);
+    b.mesh.finish_registration();
+    assert_eq!([&a, &b].map(failure_code), [Failure::UNKNOWN_KIND; 2]);
+}
+
+#[test]
 fn calls_succeed_time_out_or_report_an_error() {
     let nodes = cluster(&["a", "b"]);
     wait_all_alive(&nodes);

@@ -53,6 +53,12 @@ fn runtime() -> Runtime {
 }
 
 fn start(config: MeshConfig) -> Node {
+    let node = start_unregistered(config);
+    node.mesh.finish_registration();
+    node
+}
+
+fn start_unregistered(config: MeshConfig) -> Node {
     let runtime = runtime();
     let mesh = runtime.block_on(async { Mesh::start(config) }).unwrap();
     Node { runtime: Some(runtime), mesh }

@@ -11,6 +11,7 @@ pub(crate) mod pre_auth;
 pub(crate) mod rejections;
 pub(crate) mod relays;
 pub(crate) mod runtime;
+pub(crate) mod services;
 pub mod side_path;
 pub(crate) mod stream;
 pub mod tls;
