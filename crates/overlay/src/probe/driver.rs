@@ -76,15 +76,10 @@ impl ProbeDriver {
         Some(matches!(tokio::time::timeout(TUNNEL_CHECK_TIMEOUT, reply).await, Ok(Ok(()))))
     }
 
-    /// Returns true if `node` has answered small and full-size probes. Otherwise the node is probed
-    /// at the next tick.
+    /// Returns true if `node` answers small and full-size probes. The first call only starts the
+    /// probes, so make it after the routes lead into the tunnel.
     pub fn verify_tunnel(&self, node: NodeId) -> bool {
-        let periodic = &mut lock(&self.prober).periodic;
-        let verified = periodic.verdict(node).is_some_and(|it| it.ok == Some(true));
-        if !verified {
-            periodic.probe_soon(node);
-        }
-        verified
+        lock(&self.prober).periodic.verify(self.now(), node)
     }
 
     /// Starts or extends the measurement of packet loss and RTT, because a client is watching.

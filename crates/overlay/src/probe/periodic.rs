@@ -107,6 +107,16 @@ impl LossStreak {
     }
 }
 
+/// The progress of [`Periodic::verify`] for one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Verification {
+    #[default]
+    NotRequested,
+    /// Waits for the reply to a full-size probe that was sent after this time.
+    RequestedAt(Duration),
+    Passed,
+}
+
 #[derive(Debug, Clone)]
 struct PeerState {
     peer: Peer,
@@ -119,12 +129,13 @@ struct PeerState {
     in_flight: usize,
     /// Number of times that the peer was probed.
     turns: u32,
+    verification: Verification,
 }
 
 impl PeerState {
     fn new(peer: Peer, added_at: Duration) -> Self {
-        let (small, large, search, rtt, in_flight, turns) = Default::default();
-        Self { peer, added_at, small, large, search, rtt, in_flight, turns }
+        let (small, large, search, rtt, in_flight, turns, verification) = Default::default();
+        Self { peer, added_at, small, large, search, rtt, in_flight, turns, verification }
     }
 
     /// Returns true if a large probe should accompany the small one. `peers` is the number of
@@ -133,7 +144,8 @@ impl PeerState {
         // While small probes are lost, large ones add no information.
         let healthy = self.large.has_replied && self.large.losses == 0;
         let every = LARGE_PROBE_PERIODS[usize::from(peers > TICKS_PER_ROUND * MAX_PEERS_PER_TICK)];
-        self.small.losses == 0 && (!healthy || self.turns.is_multiple_of(every))
+        let is_requested = matches!(self.verification, Verification::RequestedAt(_));
+        self.small.losses == 0 && (!healthy || is_requested || self.turns.is_multiple_of(every))
     }
 
     /// Returns the probes to send to this peer now. `peers` is the number of peers.
@@ -150,6 +162,11 @@ impl PeerState {
         self.turns = self.turns.wrapping_add(1);
         self.in_flight += probes.len();
         probes
+    }
+
+    /// Returns true if the last small or the last large probe was lost.
+    fn has_losses(&self) -> bool {
+        self.small.losses > 0 || self.large.losses > 0
     }
 
     fn verdict(&self) -> Verdict {
@@ -257,6 +274,23 @@ impl Periodic {
         self.urgent.insert(node);
     }
 
+    /// Returns true if `node` has answered a full-size probe since the first call, and its latest
+    /// probes were not lost. Otherwise, it is probed at the next tick. Earlier replies do not count,
+    /// because they may have crossed the previous CNI plugin's network.
+    pub(super) fn verify(&mut self, now: Duration, node: NodeId) -> bool {
+        let Some(entry) = self.peers.get_mut(&node) else { return false };
+        if entry.verification == Verification::NotRequested {
+            entry.verification = Verification::RequestedAt(now);
+        }
+        let is_verified = entry.verification == Verification::Passed
+            && entry.small.has_replied
+            && !entry.has_losses();
+        if !is_verified {
+            self.probe_soon(node);
+        }
+        is_verified
+    }
+
     fn is_ready(&self, node: &NodeId) -> bool {
         self.peers.get(node).is_some_and(|e| e.peer.alive && e.in_flight == 0)
     }
@@ -308,6 +342,10 @@ impl Periodic {
             ProbeKind::Full(_) => {
                 entry.large = LossStreak { has_replied: true, ..LossStreak::default() };
                 entry.search = None;
+                let sent_at = now.saturating_sub(rtt);
+                if matches!(entry.verification, Verification::RequestedAt(at) if sent_at > at) {
+                    entry.verification = Verification::Passed;
+                }
             }
             ProbeKind::Search(_) => {
                 if let Some(search) = &mut entry.search {
@@ -323,12 +361,13 @@ impl Periodic {
                 entry.rtt = Some(rtt);
             }
         }
-        if entry.small.losses == 0 && entry.large.losses == 0 {
+        if !entry.has_losses() {
             self.urgent.remove(&node);
         }
     }
 
     /// Returns the health of the path to a peer, or `None` if the peer is not probed.
+    #[cfg(test)]
     pub(super) fn verdict(&self, node: NodeId) -> Option<Verdict> {
         self.peers.get(&node).map(PeerState::verdict)
     }
@@ -349,8 +388,7 @@ impl Periodic {
 
     /// Returns the peers whose last probe, small or large, was lost.
     pub(super) fn peers_with_loss(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let loses = |entry: &PeerState| entry.small.losses > 0 || entry.large.losses > 0;
-        self.peers.iter().filter(move |(_, entry)| loses(entry)).map(|(node, _)| *node)
+        self.peers.iter().filter(|(_, entry)| entry.has_losses()).map(|(node, _)| *node)
     }
 
     /// Returns the peers that have not even answered the last small probe.

@@ -96,6 +96,22 @@ fn healthy_paths_get_an_ok_verdict() {
 }
 
 #[test]
+fn verification_needs_a_new_full_size_reply() {
+    let verify = |world: &mut World| world.prober.periodic.verify(world.now, node(1));
+    let mut world = World::new(3);
+    world.run(5, |_| true);
+    for _ in 0..3 {
+        assert!(!verify(&mut world), "an earlier or a small reply has counted");
+        world.tick(|probe| probe.large.is_none());
+    }
+    world.run(2, |_| true);
+    assert!(verify(&mut world));
+    world.run(5, |_| false);
+    assert_eq!(world.fault(1), None, "a fault takes more losses");
+    assert!(!verify(&mut world));
+}
+
+#[test]
 fn a_dead_path_is_detected_and_recovers() {
     let mut world = World::new(2);
     world.run(5, |_| true);
