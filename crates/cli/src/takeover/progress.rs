@@ -221,10 +221,14 @@ pub(super) fn evaluate_step(
     if now.bootstrapping {
         return Progress::Bootstrapping;
     }
-    match problem {
-        Some(problem) => problem,
-        None if now.ready => verified,
-        None => pending("it cannot start pods yet".to_owned()),
+    match (problem, verified) {
+        // The condition probably explains the lost probes. The caller adds how to roll back.
+        (Some(Progress::Pending { message, hint }), Progress::PathsUnverified(paths)) => {
+            Progress::PathsUnverified(format!("{paths}; {message}; {hint}"))
+        }
+        (Some(problem), _) => problem,
+        (None, verified) if now.ready => verified,
+        (None, _) => pending("it cannot start pods yet".to_owned()),
     }
 }
 
@@ -348,6 +352,23 @@ mod tests {
         }
         assert!(!done(vec![], vec![path(PathKind::Tunnel, false)]));
         assert!(done(vec![], vec![path(PathKind::Tunnel, true)]));
+    }
+
+    #[test]
+    fn a_condition_does_not_hide_lost_probes() {
+        let lost =
+            PathProbe { peer: "n2".into(), kind: PathKind::Tunnel, address: None, answers: false };
+        let problem = Condition::new(Health::Degraded, Reason::DataPath, "lost", "open the port");
+        let now = NodeTakeover {
+            paths: vec![lost],
+            problem: Some(problem),
+            ..node("n1", Some(Stage::Over))
+        };
+        let expected = "no answer to probes through the tunnel to n2; lost; open the port";
+        assert_eq!(
+            evaluate_step(&node("n1", Some(Stage::Before)), &now, Takeover::On),
+            Progress::PathsUnverified(expected.into())
+        );
     }
 
     #[test]
