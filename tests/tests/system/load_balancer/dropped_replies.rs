@@ -11,7 +11,7 @@ use weft_tests::services::echo::{Connection, Transport};
 use weft_tests::{Result, wait_until};
 
 use super::canary::{CHECK_COUNT, wait_verified};
-use super::environment::{DISTANT_IP, Surroundings};
+use super::environment::{DISTANT_IP, Environment, Surroundings};
 use super::lab::{Lab, VIP};
 
 const OWNER: usize = 1;
@@ -19,9 +19,13 @@ const POD_NODE: usize = 2;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn start() -> Result<(Lab, Netns)> {
+    start_in(&[], OWNER)
+}
+
+fn start_in(environment: &[Environment], owner: usize) -> Result<(Lab, Netns)> {
     let lab = Lab::with_twin()?;
-    let client = Surroundings::build(&lab.cluster, &[])?.distant_host;
-    lab.move_to(VIP, OWNER)?;
+    let client = Surroundings::build(&lab.cluster, environment)?.distant_host;
+    lab.move_to(VIP, owner)?;
     wait_verified(&lab, CHECK_COUNT)?;
     Ok((lab, client))
 }
@@ -33,12 +37,12 @@ fn is_answered(client: &Netns, family: Family, transport: Transport) -> Result<b
 
 /// Blocks the client in a chain of a node, and then adds the rules that the manual recommends.
 fn check_drop_is_reported(
+    (lab, client): (Lab, Netns),
     number: usize,
     chain: &str,
     family: Family,
     transport: Transport,
 ) -> Result {
-    let (lab, client) = start()?;
     let (node, frontend, address) =
         (lab.node(number), VIP.at(family)?, DISTANT_IP.at(family)?.ip());
     let program = if family.is_ipv6() { "ip6tables-nft" } else { "iptables-nft" };
@@ -66,17 +70,23 @@ fn check_drop_is_reported(
 
 #[test]
 fn an_output_rule_on_the_owner_is_reported() -> Result {
-    check_drop_is_reported(OWNER, "OUTPUT", Family::V6, Transport::Tcp)
+    check_drop_is_reported(start()?, OWNER, "OUTPUT", Family::V6, Transport::Tcp)
 }
 
 #[test]
 fn an_output_rule_on_the_pods_node_is_reported() -> Result {
-    check_drop_is_reported(POD_NODE, "OUTPUT", Family::V4, Transport::Udp)
+    check_drop_is_reported(start()?, POD_NODE, "OUTPUT", Family::V4, Transport::Udp)
 }
 
 #[test]
 fn a_forward_rule_on_the_pods_node_is_reported() -> Result {
-    check_drop_is_reported(POD_NODE, "FORWARD", Family::V6, Transport::Tcp)
+    check_drop_is_reported(start()?, POD_NODE, "FORWARD", Family::V6, Transport::Tcp)
+}
+
+#[test]
+fn a_dropped_reply_to_the_gateway_of_another_nic_is_reported() -> Result {
+    let setup = start_in(&[Environment::TwoNics], POD_NODE)?;
+    check_drop_is_reported(setup, POD_NODE, "OUTPUT", Family::V4, Transport::Tcp)
 }
 
 #[test]
