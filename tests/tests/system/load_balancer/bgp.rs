@@ -57,7 +57,8 @@ fn connections_survive_when_frr_rehashes() -> Result {
 pub(super) fn start_router(lab: &Lab, config: &str, script: &str) -> Result<(Process, TempDir)> {
     let directory = TempDir::new();
     std::fs::write(directory.join("config"), config)?;
-    let script = format!("cd '{}'\n{script}", directory.join("").display());
+    // A real router has its own CPU. One that other tests starve would lose its BFD sessions.
+    let script = format!("renice -15 -p $$\ncd '{}'\n{script}", directory.join("").display());
     let argv =
         ["unshare", "--pid", "--kill-child", "bash", WITH_PACKAGES, "daemons", "sh", "-c", &script]
             .map(str::to_owned);
