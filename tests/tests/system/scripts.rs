@@ -249,6 +249,10 @@ fn the_release_check_runs_all_checks_and_fails_if_one_fails() -> Result {
     )?;
     machine.run(&script.to_string_lossy(), &[])?;
     ensure!(machine.calls("make release")? == 3, "a result counts for other options");
+    let release_check = manifest::path("tests/release-check");
+    fs::write(&script, format!("ARCH=other bash '{}' release", release_check.display()))?;
+    machine.run(&script.to_string_lossy(), &[])?;
+    ensure!(machine.calls("make release")? == 4, "a result counts for another environment");
     let machine = MockMachine::new(&[GIT, ("make", ""), ("cargo", "")])?;
     ensure!(machine.run("tests/release-check", &["release", "typo"]).is_err());
     ensure!(machine.calls("make")? == 0, "a check ran despite an unknown name");
