@@ -277,10 +277,7 @@ impl MeshAgent for StatusReporter {
     }
 
     fn tunnel_verified(&self, peer: NodeId) -> bool {
-        // Until the routes exist and the WireGuard tunnel works, probes may travel over the previous network.
-        self.dataplane.has_applied_settings()
-            && !self.monitor.lacks_required_tunnel(peer)
-            && self.probes.verify_tunnel(peer)
+        self.probes.verify_tunnel(peer)
     }
 }
 

@@ -225,7 +225,7 @@ impl OverlayMonitor {
     }
 
     /// Returns true if encryption is required, but no WireGuard tunnel to `peer` or its relay works.
-    pub fn lacks_required_tunnel(&self, peer: NodeId) -> bool {
+    fn lacks_required_tunnel(&self, peer: NodeId) -> bool {
         let next_hop = next_hop(&self.routes.borrow().peers, peer);
         self.config.encryption == EncryptionMode::Require
             && !self.encryption.report().is_some_and(|report| report.live.contains(&next_hop))

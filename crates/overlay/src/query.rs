@@ -35,6 +35,7 @@ pub trait MeshAgent: StatusBackend {
     /// Restarts the agent, because something that only takes effect at startup has changed.
     fn request_restart(&self, why: String);
     /// Returns true if `peer` has answered small and full-size probes through weft's tunnel.
+    /// Callers must poll, because it does not wait for replies.
     fn tunnel_verified(&self, _peer: NodeId) -> bool {
         false
     }

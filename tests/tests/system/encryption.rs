@@ -24,6 +24,7 @@ use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 
 use crate::networks::{self, Container};
 use crate::takeover;
+use crate::takeover_command::takeover_succeeds;
 
 const VM_TIMEOUT: Duration = Duration::from_secs(180);
 const PING_INTERVAL: Duration = Duration::from_millis(50);
@@ -343,5 +344,7 @@ fn weave_net_with_a_password_is_taken_over() -> Result {
         }
     }
     cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
+    // The nodes have migrated already, so this only verifies their tunnels.
+    takeover_succeeds(cluster.node(1), &["--all"])?;
     takeover::stop_traffic(traffic)
 }

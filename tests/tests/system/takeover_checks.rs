@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use weft_lab::http;
+use weft_proto::api::takeover::PathKind;
 use weft_proto::api::{NodeTakeover, Stage};
 use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
@@ -99,6 +100,46 @@ fn a_node_is_not_done_while_the_tunnel_loses_large_packets() -> Result<()> {
 fn a_node_is_not_done_while_unmigrated_nodes_cannot_reach_its_pods() -> Result<()> {
     let rule = "iifname \"weft*\" ip daddr 10.244.3.0/24 drop";
     verify_takeover_waits(2, rule, "from n3 to 10.244.2.10")
+}
+
+/// Returns true if a node of a two-node cluster reports its tunnel as verified.
+fn is_tunnel_verified(node: &Node) -> Result<bool> {
+    let path = format!("/v1/takeover?node={}", node.plan.name);
+    let nodes: Vec<NodeTakeover> = node.request("GET", &path, b"")?.json()?;
+    let mut paths = nodes.iter().flat_map(|node| &node.paths);
+    Ok(paths.find(|path| path.kind == PathKind::Tunnel).context("no tunnel")?.answers)
+}
+
+#[test]
+fn probes_over_the_previous_network_do_not_verify_the_tunnel() -> Result<()> {
+    let (cluster, _old) = start_waiting_cluster(Cluster::builder(), 2)?;
+    let n2 = cluster.node(2);
+    takeover_succeeds(n2, &["--all"])?;
+    let wait_verified = || wait_until("verification", WAIT_TIMEOUT, || is_tunnel_verified(n2));
+    wait_verified()?;
+    // These routes to n1's subnet are more specific than those of weft's blocks.
+    let change_routes = |verb: &str| {
+        (0..256).step_by(32).try_for_each(|first| {
+            let route = format!("10.244.1.{first}/27 via 10.244.1.0 dev flannel.1 onlink");
+            n2.netns().ip(&format!("route {verb} {route}\n"))
+        })
+    };
+    change_routes("add")?;
+    ensure!(!is_tunnel_verified(n2)?, "the tunnel counts as verified while probes bypass it");
+    change_routes("del")?;
+    ensure!(!is_tunnel_verified(n2)?, "a reply from before the route change counts");
+    wait_verified().map(drop)
+}
+
+#[test]
+fn direct_routes_are_verified_like_tunnels() -> Result<()> {
+    let (cluster, _old) = start_waiting_cluster(Cluster::builder().env("DIRECT_ROUTING", "1"), 2)?;
+    let n2 = cluster.node(2);
+    takeover_succeeds(n2, &["--all"])?;
+    wait_until("verification", WAIT_TIMEOUT, || is_tunnel_verified(n2))?;
+    let route = n2.exec(&["ip", "route", "get", "10.244.1.10"])?;
+    ensure!(route.contains("dev eth0"), "{route}");
+    Ok(())
 }
 
 /// Migrates n1, then n2 and n3 with a firewall `rule` on the node `number` that cuts off n2. The

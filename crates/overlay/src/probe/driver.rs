@@ -21,6 +21,7 @@ use super::meter::{IDLE_TIMEOUT, MAX_METERED_PEERS, PathStats};
 use super::periodic::{Fault, Peer, Verdict};
 use super::prober::{Counters, ProbeRequest, Prober};
 use super::round_robin::peers_after;
+use super::route::is_routed_by_weft;
 use super::socket::ProbeSocket;
 use super::wire::{MIN_PROBE_LEN, Packet, udp_payload};
 use crate::addresses::{OverlayAddresses, same_family_pair};
@@ -76,9 +77,15 @@ impl ProbeDriver {
         Some(matches!(tokio::time::timeout(TUNNEL_CHECK_TIMEOUT, reply).await, Ok(Ok(()))))
     }
 
-    /// Returns true if `node` answers small and full-size probes. The first call only starts the
-    /// probes, so make it after the routes lead into the tunnel.
+    /// Returns true if `node` answers small and full-size probes that take weft's route. Callers
+    /// must poll, because it waits neither for the route nor for replies.
     pub fn verify_tunnel(&self, node: NodeId) -> bool {
+        let pair = same_family_pair(&self.ipam.own_addresses(), &self.addresses.overlay_of(node));
+        // During a migration, the previous CNI plugin's network carries probes too.
+        if !pair.is_some_and(|(own, theirs)| is_routed_by_weft(own, theirs)) {
+            lock(&self.prober).periodic.reset_verification(node);
+            return false;
+        }
         lock(&self.prober).periodic.verify(self.now(), node)
     }
 

@@ -26,6 +26,7 @@ pub(crate) mod ports;
 mod prober;
 mod reply_limiter;
 mod round_robin;
+mod route;
 mod search;
 mod socket;
 #[cfg(test)]

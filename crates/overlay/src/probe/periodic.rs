@@ -274,9 +274,9 @@ impl Periodic {
         self.urgent.insert(node);
     }
 
-    /// Returns true if `node` has answered a full-size probe since the first call, and its latest
-    /// probes were not lost. Otherwise, it is probed at the next tick. Earlier replies do not count,
-    /// because they may have crossed the previous CNI plugin's network.
+    /// Returns true if `node` has answered a full-size probe, and its latest probes were not lost.
+    /// Otherwise, schedules a probe for the next tick. Probes sent before the first call for `node`
+    /// do not count, because they may have crossed the previous CNI plugin's network.
     pub(super) fn verify(&mut self, now: Duration, node: NodeId) -> bool {
         let Some(entry) = self.peers.get_mut(&node) else { return false };
         if entry.verification == Verification::NotRequested {
@@ -289,6 +289,13 @@ impl Periodic {
             self.probe_soon(node);
         }
         is_verified
+    }
+
+    /// Makes [`Self::verify`] start over for `node`.
+    pub(super) fn reset_verification(&mut self, node: NodeId) {
+        if let Some(entry) = self.peers.get_mut(&node) {
+            entry.verification = Verification::NotRequested;
+        }
     }
 
     fn is_ready(&self, node: &NodeId) -> bool {
