@@ -153,7 +153,7 @@ pub(super) enum Progress {
     Done,
     /// The step is done, except that more nodes must join to bootstrap the cluster.
     Bootstrapping,
-    /// The step is done, but packets to or from other nodes have not arrived.
+    /// The step is done, but the node's pods do not respond, or packets between nodes are lost.
     PathsUnverified(String),
     Pending {
         message: String,
@@ -208,10 +208,14 @@ pub(super) fn evaluate_step(
         .map(|pod| pod.name.as_str())
         .collect();
     if !lost.is_empty() {
-        return pending(format!(
-            "its pods {} no longer respond",
-            join_first(lost.iter(), MAX_LISTED_NAMES)
-        ));
+        let why =
+            format!("its pods {} no longer respond", join_first(lost.iter(), MAX_LISTED_NAMES));
+        // An undo continues past unverified paths, but must stop if it disconnects local pods.
+        return if desired == Takeover::Undo {
+            pending(why)
+        } else {
+            Progress::PathsUnverified(why)
+        };
     }
     let verified = unverified_paths(before, now).map_or(Progress::Done, Progress::PathsUnverified);
     // A node that is waiting to migrate has no conditions of its own.
@@ -222,9 +226,10 @@ pub(super) fn evaluate_step(
         return Progress::Bootstrapping;
     }
     match (problem, verified) {
-        // The condition probably explains the lost probes. The caller adds how to roll back.
+        // The condition probably explains the lost probes.
         (Some(Progress::Pending { message, hint }), Progress::PathsUnverified(paths)) => {
-            Progress::PathsUnverified(format!("{paths}; {message}; {hint}"))
+            let separator = if hint.is_empty() { "" } else { "; " };
+            Progress::PathsUnverified(format!("{paths}; {message}{separator}{hint}"))
         }
         (Some(problem), _) => problem,
         (None, verified) if now.ready => verified,
@@ -305,8 +310,13 @@ mod tests {
         assert!(matches!(on(&before), Progress::Pending { .. }));
         let mut lost = over.clone();
         lost.pods[0].answers = false;
-        let Progress::Pending { message: why, .. } = on(&lost) else { panic!("a pod is lost") };
+        let Progress::PathsUnverified(why) = on(&lost) else { panic!("a lost pod is ignored") };
         assert!(why.contains("default/p2"), "{why}");
+        let lost = NodeTakeover { stage: Some(Stage::Before), desired: Takeover::Undo, ..lost };
+        assert_eq!(
+            evaluate_step(&over, &lost, Takeover::Undo),
+            Progress::Pending { message: why, hint: String::new() }
+        );
         let mut gone = over.clone();
         gone.pods.clear();
         assert_eq!(on(&gone), Progress::Done, "pods can exit at any time");
