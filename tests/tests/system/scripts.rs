@@ -239,20 +239,15 @@ fn the_release_check_runs_all_checks_and_fails_if_one_fails() -> Result {
     fs::write(machine.0.join("changes"), "a fix")?;
     machine.run("tests/release-check", &["release"])?;
     ensure!(machine.calls("make release")? == 2, "a result counts for other files");
-    let script = machine.0.join("shortened");
-    fs::write(
-        &script,
-        format!(
-            "MAKEFLAGS=' -- SHORT=1' bash '{}' release",
-            manifest::path("tests/release-check").display()
-        ),
-    )?;
-    machine.run(&script.to_string_lossy(), &[])?;
-    ensure!(machine.calls("make release")? == 3, "a result counts for other options");
+    let script = machine.0.join("with-option");
     let release_check = manifest::path("tests/release-check");
-    fs::write(&script, format!("ARCH=other bash '{}' release", release_check.display()))?;
-    machine.run(&script.to_string_lossy(), &[])?;
-    ensure!(machine.calls("make release")? == 4, "a result counts for another environment");
+    // The values differ from any that this test may have inherited.
+    for option in ["MAKEFLAGS=' -- SHORT=other'", "ARCH=other", "WEFT_E2E_ONLY=other"] {
+        let runs = machine.calls("make release")?;
+        fs::write(&script, format!("{option} bash '{}' release", release_check.display()))?;
+        machine.run(&script.to_string_lossy(), &[])?;
+        ensure!(machine.calls("make release")? == runs + 1, "a result was reused despite {option}");
+    }
     let machine = MockMachine::new(&[GIT, ("make", ""), ("cargo", "")])?;
     ensure!(machine.run("tests/release-check", &["release", "typo"]).is_err());
     ensure!(machine.calls("make")? == 0, "a check ran despite an unknown name");
