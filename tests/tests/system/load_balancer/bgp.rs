@@ -57,7 +57,7 @@ fn connections_survive_when_frr_rehashes() -> Result {
 pub(super) fn start_router(lab: &Lab, config: &str, script: &str) -> Result<(Process, TempDir)> {
     let directory = TempDir::new();
     std::fs::write(directory.join("config"), config)?;
-    // A real router has its own CPU. One that other tests starve would lose its BFD sessions.
+    // Raise the daemon's CPU priority, so that other tests cannot make its BFD sessions time out.
     let script = format!("renice -15 -p $$\ncd '{}'\n{script}", directory.join("").display());
     let argv =
         ["unshare", "--pid", "--kill-child", "bash", WITH_PACKAGES, "daemons", "sh", "-c", &script]
