@@ -33,14 +33,19 @@ impl ReadinessSources {
     pub(crate) fn check(&self) -> Readiness {
         let stats = self.ipam.stats();
         let has_address = !self.ipam.own_addresses().is_empty();
+        let ledger = self.consensus.ledger();
+        // A node that has lost its state directory may still have the lease of its address.
+        let can_apply_settings = has_address && !ledger.ranges().is_empty();
+        // `in_sync` can be true before the data plane has replaced the previous run's rules.
+        let are_settings_pending = can_apply_settings && !self.dataplane.has_applied_settings();
         let data = self.dataplane.status();
         let (mut blockers, mut pending) = (Vec::new(), Vec::new());
         match self.ipam.gate() {
             AllocationGate::Closed(why) => blockers.push(why),
             AllocationGate::Verifying => pending.push(VERIFYING_MESSAGE.to_owned()),
-            AllocationGate::Open if !has_address => {
+            AllocationGate::Open if !can_apply_settings => {
                 // A member without its own overlay address has joined; it is short of addresses.
-                let joined = self.consensus.ledger().member(self.me).is_some();
+                let joined = ledger.member(self.me).is_some();
                 let shortage = stats.exhausted.clone().or_else(|| stats.blocked.clone());
                 pending.push(shortage.filter(|_| joined).unwrap_or_else(|| {
                     why_not_joined(&self.mesh.rejections(), self.consensus.status().waiting)
@@ -48,7 +53,7 @@ impl ReadinessSources {
             }
             AllocationGate::Open => {}
         }
-        if !data.in_sync {
+        if !data.in_sync || are_settings_pending {
             let why = data.errors.first().cloned();
             pending.push(why.unwrap_or_else(|| "the data plane is not set up yet".to_owned()));
         }

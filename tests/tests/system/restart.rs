@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result as AnyResult, ensure};
 use weft_proto::api::{LeaseInfo, Reason};
+use weft_tests::cluster::READY_TIMEOUT;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition};
 use weft_tests::fault_log::{human_duration, record_fault};
 use weft_tests::pinger::Pinger;
@@ -199,4 +200,27 @@ fn the_cluster_key_is_changed_in_its_file_while_agents_run() -> Result {
         Ok(connections.iter().filter(|c| c.state == "established").count() == 2)
     })
     .map(drop)
+}
+
+#[test]
+fn a_restarted_agent_is_ready_only_after_it_has_applied_its_settings() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).start()?;
+    let node = cluster.node_mut(1);
+    // Premature readiness would last only milliseconds, so restart often and poll without sleeping.
+    for skipped_paths in ["all", "local/udp"].repeat(10) {
+        node.spec_mut().env.push(("CANARY_SKIP".into(), skipped_paths.into()));
+        node.start()?;
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while !node.agent()?.readiness().is_ok_and(|readiness| readiness.ready) {
+            ensure!(Instant::now() < deadline, "the agent is not ready:\n{}", node.log_tail());
+        }
+        node.freeze()?;
+        let rules = node.exec(&["nft", "list table inet weft"])?;
+        node.thaw()?;
+        ensure!(
+            rules.contains("canary") == (skipped_paths != "all"),
+            "ready with the rules from before CANARY_SKIP={skipped_paths}"
+        );
+    }
+    Ok(())
 }
