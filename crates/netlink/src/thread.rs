@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout};
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeValLike;
+use nix::time::ClockId;
 
 /// Time for which events are collected before they are handled.
 pub const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
@@ -88,6 +87,18 @@ pub fn spawn_driver<D, E: Send + 'static>(
 
 /// Returns the CPU time of the calling thread, including system time.
 pub fn cpu_time() -> Duration {
-    let used = getrusage(UsageWho::RUSAGE_THREAD).map(|it| it.user_time() + it.system_time());
-    Duration::from_micros(used.map_or(0, |used| used.num_microseconds().unsigned_abs()))
+    // For a running thread, `getrusage` and `schedstat` advance only once per scheduler tick.
+    ClockId::CLOCK_THREAD_CPUTIME_ID.now().map_or(Duration::ZERO, Duration::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpu_time_advances_between_scheduler_ticks() {
+        let readings = [(); 1000].map(|()| cpu_time());
+        let steps = readings.windows(2).filter(|pair| pair[0] < pair[1]).count();
+        assert!(steps > 100, "the clock advanced {steps} times in {} readings", readings.len());
+    }
 }

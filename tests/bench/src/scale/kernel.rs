@@ -98,7 +98,7 @@ fn intent(peers: usize) -> Result<Intent> {
 }
 
 /// Returns the CPU time of the thread whose `/proc` directory is `thread`.
-pub(super) fn thread_cpu_time(thread: &Path) -> Result<Duration> {
+fn thread_cpu_time(thread: &Path) -> Result<Duration> {
     let stat = std::fs::read_to_string(thread.join("schedstat"))?;
     Ok(Duration::from_nanos(stat.split(' ').next().context("schedstat")?.parse()?))
 }

@@ -24,6 +24,7 @@ use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use weft_netlink::thread::cpu_time;
 use weft_sim::scale::{self, ScenarioResult};
 use weft_tests::plot::format_compact;
 
@@ -139,10 +140,9 @@ fn run_mesh(
                 let world = world.get_or_insert_with(|| scale::converged_cluster(*nodes));
                 match *scene {
                     "rest" => {
-                        let thread = Path::new("/proc/thread-self");
-                        let before = kernel::thread_cpu_time(thread)?;
+                        let before = cpu_time();
                         let rest = scale::measure_idle(world);
-                        let cpu_seconds = (kernel::thread_cpu_time(thread)? - before).as_secs_f64();
+                        let cpu_seconds = (cpu_time() - before).as_secs_f64();
                         let each = cpu_seconds / *nodes as f64 * 100.0;
                         row.rest_cpu_percent = rest.seconds.map(|seconds| each / seconds);
                         row.rest = Some(rest);
