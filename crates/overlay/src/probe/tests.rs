@@ -112,6 +112,19 @@ fn verification_needs_a_new_full_size_reply() {
 }
 
 #[test]
+fn replies_before_a_reset_do_not_verify_a_peer() {
+    let verify = |world: &mut World| world.prober.periodic.verify(world.now, node(1));
+    let mut world = World::new(1);
+    assert!(!verify(&mut world));
+    world.run(5, |_| true);
+    assert!(verify(&mut world));
+    world.prober.periodic.reset_verification(node(1));
+    assert!(!verify(&mut world));
+    world.run(5, |_| true);
+    assert!(verify(&mut world));
+}
+
+#[test]
 fn a_dead_path_is_detected_and_recovers() {
     let mut world = World::new(2);
     world.run(5, |_| true);
