@@ -84,7 +84,8 @@ impl Failure {
     pub const NAME: u16 = 3;
     /// The peer belongs to another cluster.
     pub const CLUSTER: u16 = 4;
-    /// No capacity for a connection (`CONN_LIMIT`) or for a large response. Try again later.
+    /// The agent is starting, or has no capacity for a connection (`CONN_LIMIT`) or for a large
+    /// response. Try again later.
     pub const BUSY: u16 = 5;
     /// Both sides have the same identity (a cloned disk).
     pub const CLONE: u16 = 6;
