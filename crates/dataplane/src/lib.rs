@@ -12,6 +12,7 @@
 //! agent talks to it through [`handle`].
 
 mod addresses;
+pub mod aliases;
 mod apply;
 pub mod balancer_traffic;
 pub mod canary_link;
