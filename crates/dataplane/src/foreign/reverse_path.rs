@@ -1,4 +1,4 @@
-//! Finds firewall rules that check the reverse path without regard to the packet mark.
+//! Finds firewall rules that check the reverse path.
 //!
 //! A client's packets reach the pod's node through the tunnel, and pass such a check only by a mark.
 
@@ -12,9 +12,10 @@ use weft_nftables::read::{
 use weft_proto::Family;
 use weft_proto::names::BRIDGE;
 
+use super::iptables_legacy::read_table;
 use super::observers::{list_observed_tables, may_observe};
 
-/// Returns the families with such a rule in nftables or iptables-nft. A rule does not count if it is for
+/// Returns the families with a strict check that ignores the packet mark, in nftables or iptables-nft. A rule does not count if it is for
 /// one interface, or if its chain has treated weft's interfaces before. Nor does it count if all jumps to
 /// its chain are for other interfaces.
 pub fn find_strict_families(nft: &mut NetlinkSocket) -> Result<BTreeSet<Family>, NetlinkError> {
@@ -49,6 +50,30 @@ pub fn find_strict_families(nft: &mut NetlinkSocket) -> Result<BTreeSet<Family>,
         }
     }
     Ok(families)
+}
+
+/// Returns the families with a check that reads the packet mark, in nftables or iptables-nft.
+pub fn find_marked_families(nft: &mut NetlinkSocket) -> Result<BTreeSet<Family>, NetlinkError> {
+    let mut families = BTreeSet::new();
+    for (table_family, table) in list_observed_tables(nft)? {
+        for_each_rule(nft, Scope::table(table_family, &table), |rule| {
+            let applies = |family: &Family| applies_to(&rule, table_family, *family);
+            families.extend(Family::ALL.into_iter().filter(|it| reads_mark(&rule) && applies(it)));
+        })?;
+    }
+    Ok(families)
+}
+
+/// Returns true if iptables-legacy has a check that reads the packet mark.
+pub fn has_marked_legacy_check(family: Family) -> bool {
+    let mut tables = ["raw", "mangle"].into_iter().filter_map(|name| read_table(family, name));
+    tables.any(|table| table.rules().any(|rule| reads_mark(&rule)))
+}
+
+fn reads_mark(rule: &ParsedRule) -> bool {
+    rule.matches.iter().any(
+        |it| matches!(it.criterion, Criterion::RouteExists(flags) if flags & NFTA_FIB_F_MARK != 0),
+    )
 }
 
 fn is_forward_chain(
