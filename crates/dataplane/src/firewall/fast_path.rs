@@ -62,9 +62,13 @@ pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
         if scope.uplink.is_some() {
             add("busy", tcp().goto("translated"));
         } else {
-            // Accelerate NAT only for local pods, because any other client may be outside the cluster.
+            // Accelerate NAT only for a local pod: as the client, or as the server behind this node's DNAT,
+            // as with a LoadBalancer IP. A node that only passes a connection on uses the slow path.
             add("busy", tcp().in_direction(false).iif_group(POD_GROUP).goto("translated"));
             add("busy", tcp().in_direction(true).oif_group(POD_GROUP).goto("translated"));
+            let served = || tcp().was_dnat();
+            add("busy", served().in_direction(false).oif_group(POD_GROUP).goto("translated"));
+            add("busy", served().in_direction(true).iif_group(POD_GROUP).goto("translated"));
         }
         port_reuse::add_rules("translated", add);
         add("translated", Rule::default().goto("eligible"));
