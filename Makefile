@@ -180,10 +180,10 @@ run-smoke:
 	    $(call RUN_TESTS,--profile $(PROFILE) --test system) $(SELECTION) $$skip
 
 # Loading these on demand would use up the startup timeout of the first test's agents.
-run-in-vm: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf \
+run-in-vm: export VM_MODULES := $(filter-out $(VM_WITHOUT),bridge veth vxlan sch_ingress cls_bpf \
     nf_conntrack_netlink nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq \
     nft_nat nft_numgen nft_reject_inet nft_queue nfnetlink_queue nft_dup_ipv4 nft_dup_ipv6 \
-    nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6 nft_socket $(MODULES)
+    nft_fwd_netdev nft_hash nft_fib_ipv4 nft_fib_ipv6 nft_reject_ipv4 nft_reject_ipv6 nft_socket $(MODULES))
 run-in-vm: TEST_BINARIES ?= system
 run-in-vm: test-setup
 	@bash tests/setup.sh vm

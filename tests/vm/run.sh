@@ -5,6 +5,7 @@
 #   VM_KERNEL=linux-image-6.12-amd64   a different Debian kernel, by metapackage name
 #   VM_SUITE=bullseye                  the kernel of another Debian release, here Linux 5.10
 #   VM_MODULES="vxlan nf_tables"       modules to load first; each takes seconds under emulation
+#   VM_WITHOUT="nft_dup_ipv4"          modules to remove, so that nothing can load them
 #   VM_CARDS="e1000e vmxnet3"          a connected pair of NICs for each listed QEMU model
 # The command runs as root, with the host's file system, environment and working directory. On
 # arm64, the VM has a Debian root file system instead, and only the checkout from the host. Writes
@@ -95,6 +96,7 @@ trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$share"' EXIT
 {
     export -p
     printf 'cd %q\n' "$PWD"
+    [ -z "${VM_WITHOUT:-}" ] || echo "rm \$(modinfo --filename $VM_WITHOUT) || exit"
     [ -z "${VM_MODULES:-}" ] || echo "modprobe --all $VM_MODULES || exit"
     printf '%q ' "$@"
 } >"$share/command"

@@ -22,7 +22,8 @@ pub(crate) struct Capabilities {
     /// Whether the node supports `Symmetric` forwarding: it sends its pods' replies to the previous
     /// hop, and forwards the replies that other nodes send to it.
     pub returns_replies: bool,
-    /// Whether the kernel lacks the nftables `dup` expression.
+    /// Whether the node has an earlier version that needs the nftables `dup` expression, and its kernel
+    /// lacks that.
     pub lacks_dup: bool,
     /// Whether the node takes forwarded connections of a Service with session affinity.
     pub supports_affinity: bool,
@@ -49,11 +50,8 @@ impl Capabilities {
 
     /// Returns the names for [`NodeRecord::set_capabilities`].
     pub(crate) fn names(self) -> Vec<&'static str> {
-        let flags = [
-            (RETURNS_REPLIES, self.returns_replies),
-            (LACKS_DUP, self.lacks_dup),
-            (SUPPORTS_AFFINITY, self.supports_affinity),
-        ];
+        let flags =
+            [(RETURNS_REPLIES, self.returns_replies), (SUPPORTS_AFFINITY, self.supports_affinity)];
         let routes = LACKS_DEFAULT_ROUTE.into_iter().zip(self.lacks_default_route);
         flags
             .into_iter()
@@ -67,7 +65,7 @@ impl Capabilities {
     /// "node NAME".
     pub(crate) fn forwarding_obstacle(self, family: Family) -> Option<&'static str> {
         if self.lacks_dup {
-            return Some("lacks nftables' dup");
+            return Some("must be upgraded, because its version needs nftables' dup");
         }
         self.checks_reverse_path(family)
             .then_some("has a reverse path check that ignores packet marks")
@@ -92,7 +90,6 @@ mod tests {
         let (lacks_default_route, checks_reverse_path) = ([true; 2], [true; 2]);
         let all = Capabilities {
             returns_replies: true,
-            // A node without `dup` has neither of the other two flags, whose names are longer.
             lacks_dup: false,
             supports_affinity: true,
             lacks_default_route,

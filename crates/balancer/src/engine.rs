@@ -27,9 +27,10 @@ use crate::core::{
 };
 use crate::guard::GuardPublisher;
 use crate::host::Host;
-use crate::nft::{PreviousRules, TableWriter};
+use crate::nft::{PreviousRules, TableWriter, rollback};
 use crate::plan::egress::{Attachment, EgressPlan};
 use crate::problem::Problem;
+use crate::relay_entries;
 use crate::stale_flows::StaleFlows;
 use crate::wakeup::Wakeup;
 
@@ -74,6 +75,8 @@ pub(crate) struct Engine {
     /// In the order of [`Family::ALL`].
     tables: [TableWriter; 2],
     host: Host,
+    /// Whether the table that the previous run has left for a rollback must still be deleted.
+    may_have_rollback_table: bool,
 }
 
 impl Engine {
@@ -103,7 +106,7 @@ impl Engine {
         };
         let mut core = Core::new(startup, Instant::now());
         core.apply(Input::Host(host.view()));
-        Ok(Self { core, outputs, tables, host })
+        Ok(Self { core, outputs, tables, host, may_have_rollback_table: true })
     }
 
     /// Handles inputs until `should_stop` returns true after a wakeup.
@@ -136,6 +139,18 @@ impl Engine {
             wakeup.wait(fds, deadlines.fold(maintain_at, Instant::min));
         }
         self.schedule_cache_write();
+        if let Err(error) = self.prepare_rollback() {
+            tracing::warn!(%error, "a rollback would break the load balancer's open connections");
+        }
+    }
+
+    fn prepare_rollback(&mut self) -> Result<(), NetlinkError> {
+        let aliases = BTreeMap::from_iter(self.tables.iter().flat_map(|it| it.aliases().clone()));
+        if aliases.is_empty() || self.core.has_write_failed() {
+            return Ok(());
+        }
+        self.tables.iter_mut().try_for_each(TableWriter::add_rollback_signal)?;
+        rollback::write(&aliases, &relay_entries::list_udp_flows()?)
     }
 
     fn step(&mut self) {
@@ -165,6 +180,9 @@ impl Engine {
         }
         if let Some(routing) = routing {
             self.host.set_routing(routing);
+            if self.may_have_rollback_table {
+                self.may_have_rollback_table = rollback::table_id().remove().is_err();
+            }
         }
         let [ipv4, ipv6] = &mut self.tables;
         let results = [write_table(ipv4, for_ipv4), write_table(ipv6, for_ipv6)];
@@ -203,8 +221,8 @@ impl Engine {
         let mut problems = Vec::from_iter(lock(&outputs.port_shortage).clone());
         problems.extend(outputs.guard.problem());
         problems.extend(outputs.cache.problem());
-        problems.extend(self.tables.iter_mut().filter_map(TableWriter::check_replies));
-        if let Some(error) = outputs.stale_flows.error() {
+        let unblocked = self.tables.iter_mut().try_for_each(TableWriter::unblock_flows);
+        if let Some(error) = unblocked.err().or(outputs.stale_flows.error()) {
             let why = format!("cannot delete conntrack entries: {error}");
             problems.push(Problem::new(Reason::LoadBalancerFailed, &why));
         }
@@ -232,7 +250,7 @@ impl Engine {
 fn write_table(table: &mut TableWriter, update: TableUpdate) -> Result<(), NetlinkError> {
     match update {
         TableUpdate::Keep => Ok(()),
-        TableUpdate::Remove => table.remove().map(drop),
+        TableUpdate::Remove => table.remove(),
         TableUpdate::Write(contents) => {
             let TableContents { frontends, shared, inputs } = *contents;
             table.write(frontends, shared, &inputs)

@@ -45,10 +45,11 @@ use crate::engine::{Engine, Outputs};
 use crate::guard::GuardPublisher;
 use crate::host::remove_routing;
 use crate::leftovers::{self, ReportLeftovers};
-use crate::nft::TABLE;
+use crate::nft::{TABLE, rollback};
 use crate::plan::egress::Attachment;
 use crate::plan::routes::PASSWORD_SECRET;
 use crate::problem::{Problem, Subject};
+use crate::relay_entries;
 use crate::route_exchange::{self, OfferService};
 use crate::stale_flows::StaleFlows;
 use crate::wakeup::Wakeup;
@@ -472,6 +473,11 @@ pub fn remove(config: &Config) -> Result<bool> {
         .context("cannot remove the load balancer's ARP and NDP rules")?;
     let had_rules =
         disabled::remove_ip_tables(TABLE).context("cannot remove the load balancer's rules")?;
+    rollback::table_id().remove().context("cannot remove the load balancer's rules")?;
+    if had_rules {
+        relay_entries::delete_all()
+            .context("cannot delete the load balancer's conntrack entries")?;
+    }
     remove_routing().context("cannot remove the load balancer's routing rules")?;
     Ok(had_responder || had_rules)
 }

@@ -28,6 +28,7 @@ mod port_usage;
 mod previous_addresses;
 mod problem;
 mod readiness;
+mod relay_entries;
 mod report;
 mod requests;
 mod resources;
@@ -42,6 +43,5 @@ mod tests;
 mod wakeup;
 
 pub use handle::{Balancer, BalancerInputs, remove};
-pub use host::supports_dup;
 pub use leftovers::{ReportLeftovers, was_on};
 pub use settings::check_variables;

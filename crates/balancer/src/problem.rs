@@ -105,9 +105,6 @@ impl Problem {
             Reason::EgressPortsLow => {
                 "spread the pods over more nodes or EgressIPs, or make them reuse connections"
             }
-            Reason::RepliesDropped => {
-                "accept the LoadBalancer IP's replies in the FORWARD and OUTPUT chains, or ban the client in the raw table; `agent explain RepliesDropped` has the rules"
-            }
             Reason::LoadBalancerStale => weft_kube::hint_for_error(message).unwrap_or(
                 "check the API server and the ClusterRole `weft`; existing addresses keep working",
             ),

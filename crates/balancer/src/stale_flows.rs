@@ -1,5 +1,6 @@
 //! Deletes the UDP conntrack entries of removed endpoints. The service proxy does so too, but the load
-//! balancer's rules recreate an entry if the proxy is faster.
+//! balancer's rules recreate an entry if the proxy is faster. The same sweep deletes the
+//! [outdated entries](is_outdated) after the forwarded addresses have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -8,8 +9,10 @@ use std::sync::{Arc, Mutex};
 use weft_host::lock;
 use weft_netlink::conntrack::{Entry, Filter, Sweeper};
 use weft_netlink::socket::NetlinkError;
+use weft_proto::Family;
 
 use crate::plan::frontends::Frontend;
+use crate::relay_entries::is_outdated;
 
 struct ChangedFrontend {
     /// The endpoints that flows may keep using.
@@ -21,6 +24,9 @@ struct ChangedFrontend {
 #[derive(Default)]
 struct State {
     changed: BTreeMap<Frontend, ChangedFrontend>,
+    /// The forwarded addresses of the families whose entries must be checked, and whether the running
+    /// sweep has started after their last change.
+    forwarded: BTreeMap<Family, (BTreeSet<IpAddr>, bool)>,
     is_sweeping: bool,
     error: Option<NetlinkError>,
 }
@@ -41,15 +47,23 @@ impl StaleFlows {
         lock(&self.state).changed.insert(frontend, ChangedFrontend { serving, is_covered: false });
     }
 
+    /// Call this after the rules have been written for these forwarded addresses.
+    pub(crate) fn record_addresses(&self, family: Family, forwarded: BTreeSet<IpAddr>) {
+        lock(&self.state).forwarded.insert(family, (forwarded, false));
+    }
+
     /// Starts a sweep if one is needed and none is running. Call this after the rules have changed.
     pub(crate) fn start_sweep(&self) {
         let mut state = lock(&self.state);
-        if state.is_sweeping || state.changed.is_empty() {
+        if state.is_sweeping || state.changed.is_empty() && state.forwarded.is_empty() {
             return;
         }
         state.is_sweeping = true;
         for change in state.changed.values_mut() {
             change.is_covered = true;
+        }
+        for (_, is_covered) in state.forwarded.values_mut() {
+            *is_covered = true;
         }
         drop(state);
         let (for_entries, for_result) = (self.state.clone(), self.state.clone());
@@ -57,15 +71,16 @@ impl StaleFlows {
             let frontend =
                 Frontend { address: entry.original.destination, protocol: entry.original.protocol };
             let state = lock(&for_entries);
-            state
-                .changed
-                .get(&frontend)
-                .is_some_and(|change| !change.serving.contains(&entry.reply.source))
+            let (change, forwarded) =
+                (state.changed.get(&frontend), state.forwarded.get(&entry.original.family()));
+            change.is_some_and(|change| !change.serving.contains(&entry.reply.source))
+                || forwarded.is_some_and(|(addresses, _)| is_outdated(entry, addresses))
         };
         self.sweeper.delete_where(Filter::All, is_stale, move |result| {
             let mut state = lock(&for_result);
             if result.is_ok() {
                 state.changed.retain(|_, change| !change.is_covered);
+                state.forwarded.retain(|_, (_, is_covered)| !*is_covered);
             }
             state.error = result.err();
             state.is_sweeping = false;

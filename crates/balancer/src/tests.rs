@@ -292,7 +292,6 @@ fn a_pool_without_a_usable_address_is_not_reported_as_exhausted() {
             is_in_main_table: false,
             links: vec![3],
             gateway: Some([198, 51, 100, 1].into()),
-            sources: Vec::new(),
         });
         world.put_pool("lan", &json!({"addresses": [range]}));
         world.add_service("a", 80, &json!({}));

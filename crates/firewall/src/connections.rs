@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use weft_dataplane::aliases::relayed_address;
 use weft_dataplane::is_canary_client;
 use weft_host::machine::now_ms;
 use weft_netlink::conntrack::uapi::{
@@ -105,6 +106,7 @@ pub(crate) fn for_each_inbound(
     conntrack::dump(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, conntrack::Filter::All, |entry| {
         let packet = first_packet(entry);
         if is_canary_client(packet.from)
+            || relayed_address(entry).is_some()
             || !has_completed(entry, filter.host)
             || filter.is_from_cluster(packet.from)
             || (may_be_reversed(entry, filter.host) && lacks_listener(packet.to.port()))

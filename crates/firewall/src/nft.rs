@@ -266,7 +266,7 @@ impl Builder<'_> {
     fn built_in_chain(&self, filter: &Filter<'_>) -> ChainSpec {
         let mut rules = Vec::new();
         for family in Family::ALL {
-            // A node that only relays a connection of the load balancer has no conntrack entry for it.
+            // After a failover, a node has no conntrack entries for the connections that it relays.
             let frontend = load_port(in_family(family)).load_address(false, family, REG + 2);
             rules.extend([
                 accept(self.is_in(frontend, FRONTENDS.of(family))),

@@ -21,6 +21,7 @@ use weft_nftables::managed::ManagedTable;
 use weft_nftables::set::{Element, SetSpec};
 use weft_nftables::table::{Table, TableId};
 use weft_nftables::types::{IFINDEX, IPV4, IPV6};
+use weft_proto::Family;
 
 use crate::interfaces::Interface;
 
@@ -138,7 +139,7 @@ fn elements(owned: &Owned) -> BTreeSet<Element> {
     owned.iter().map(element).collect()
 }
 
-fn build_chains(interface: &Interface, tag: [u8; 4]) -> [ChainSpec; 2] {
+fn build_chains(interface: &Interface, tag: [u8; 4]) -> [ChainSpec; 3] {
     let Interface { index, mac, ref name, .. } = *interface;
     let arp = || Rule::default().arp_request();
     let ndp = || Rule::default().ethertype(ETH_P_IPV6).l4proto(IPPROTO_ICMPV6);
@@ -165,9 +166,13 @@ fn build_chains(interface: &Interface, tag: [u8; 4]) -> [ChainSpec; 2] {
         solicited().defend_address(mac),
     ];
     let respond = format!("respond-{index}");
-    let entry = ChainSpec::new(
-        &format!("ingress-{index}-{name}"),
-        [arp().goto(&respond), ndp().goto(&respond)],
-    );
-    [entry.on_device(Stage::Responder, name), ChainSpec::new(&respond, rules)]
+    let classify = format!("classify-{index}");
+    // Every frame passes the base chain, and this comparison needs no function call.
+    let not_ipv4 = Rule::default().not_ip_version(Family::V4).goto(&classify);
+    [
+        ChainSpec::new(&format!("ingress-{index}-{name}"), [not_ipv4])
+            .on_device(Stage::Responder, name),
+        ChainSpec::new(&classify, [arp().goto(&respond), ndp().goto(&respond)]),
+        ChainSpec::new(&respond, rules),
+    ]
 }

@@ -142,7 +142,9 @@ impl RuleBuilder<'_> {
             let link_local =
                 IpNet::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10);
             let from_pod = rule().source(link_local).l4proto(IPPROTO_UDP).load_iif(REG);
-            rules.push(from_pod.lookup(&self.names.get(PODS), REG, Some(REG)).store_ipv6_source());
+            rules.push(
+                from_pod.lookup(&self.names.get(PODS), REG, Some(REG)).store_source(Family::V6),
+            );
         }
         rules
     }

@@ -13,12 +13,15 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{NFPROTO_INET, NFPROTO_NETDEV};
 use weft_nftables::expr::nat::PortSelection;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::fib::probe_rule;
+use weft_nftables::fib::{probe_rule, supports_rule};
+use weft_proto::Family;
 use weft_proto::settings::EncryptionMode;
 
 use crate::report::{Check, Report, Verdict};
 
 const MIN_VERSION: [u32; 3] = [5, 15, 0];
+/// Environment variable that lets tests simulate a kernel without `dup`.
+const NO_DUP_ENV: &str = "WEFT_TEST_WITHOUT_DUP";
 
 /// A kernel feature that weft uses.
 struct Feature {
@@ -50,7 +53,7 @@ impl Probe {
             Self::Rule(family, rule) => {
                 probe_rule(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, family, rule)
             }
-            Self::Dup => weft_balancer::supports_dup(),
+            Self::Dup => supports_dup(),
             Self::WireGuard => Ok(wireguard::is_available()),
             Self::Ipv6 => {
                 let is_missing = |error: io::Error| error.raw_os_error() == Some(EAFNOSUPPORT);
@@ -58,6 +61,17 @@ impl Probe {
             }
         }
     }
+}
+
+/// Returns true if nftables supports `dup` in every IP family that it supports at all.
+fn supports_dup() -> Result<bool, NetlinkError> {
+    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+    let mut supports = |family: Family| {
+        let probe = Rule::default().duplicate_to(family.unspecified());
+        supports_rule(&mut socket, family.af_number(), probe)
+            || !supports_rule(&mut socket, family.af_number(), Rule::default().counter())
+    };
+    Ok(std::env::var_os(NO_DUP_ENV).is_none() && Family::ALL.into_iter().all(&mut supports))
 }
 
 fn needed_features(config: &Config) -> Vec<Feature> {
@@ -110,15 +124,11 @@ fn needed_features(config: &Config) -> Vec<Feature> {
         let probe = Probe::Rule(NFPROTO_NETDEV, new().reply_to_arp([0; 6]));
         features.push(module("nft_fwd_netdev", "CONFIG_NFT_FWD_NETDEV", impact, probe));
     }
-    let without_dup = if config.multicast == MulticastDomains::Off {
-        let effect = "the load balancer uses the proxy, and connections do not survive a failover";
-        has_balancer.then_some((Verdict::Warning, effect))
-    } else {
-        Some((Verdict::Failed, "MULTICAST cannot work"))
-    };
-    features.extend(without_dup.map(|impact| {
-        module("nft_dup_ipv4 nft_dup_ipv6", "CONFIG_NFT_DUP_IPV4 and IPV6", impact, Probe::Dup)
-    }));
+    if config.multicast != MulticastDomains::Off {
+        let impact = (Verdict::Failed, "MULTICAST cannot work");
+        let option = "CONFIG_NFT_DUP_IPV4 and IPV6";
+        features.push(module("nft_dup_ipv4 nft_dup_ipv6", option, impact, Probe::Dup));
+    }
     let without_wireguard = match config.encryption {
         EncryptionMode::Off => None,
         EncryptionMode::Prefer => Some((Verdict::Warning, "this node's traffic is not encrypted")),

@@ -162,9 +162,10 @@ fn a_missing_kernel_feature_counts_only_for_settings_that_need_it() -> Result {
     let multicast = without_dup("MULTICAST=all")?;
     multicast.expect_code(1)?;
     multicast.expect("kernel", "failed", &["CONFIG_NFT_DUP_IPV4", "modprobe -a nft_dup_ipv4"])?;
-    without_dup("LOAD_BALANCER=on")?.expect("kernel", "warning", &["uses the proxy"])?;
-    let unaffected = without_dup("MTU=1400")?;
-    ensure!(!unaffected.1.to_string().contains("DUP"), "{:#}", unaffected.1);
+    for setting in ["LOAD_BALANCER=on", "MTU=1400"] {
+        let unaffected = without_dup(setting)?;
+        ensure!(!unaffected.1.to_string().contains("DUP"), "{:#}", unaffected.1);
+    }
     Ok(())
 }
 

@@ -24,7 +24,7 @@ const TABLES: [(&str, &str, &str); 8] = [
     ("inet weft-policy", "forward", "itself4"),
     ("inet weft-dns", "forward", "clients4-"),
     ("inet weft-services", "prerouting-translated", "cluster-ips4-"),
-    ("ip weft-lb", "forward", "addresses-"),
+    ("ip weft-lb", "routing", "addresses-"),
     ("netdev weft-lb", "ingress-", "owned4"),
     ("ip weft-multicast", "early", "senders-"),
     (FLOWS, "input", "requests"),

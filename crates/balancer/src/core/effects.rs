@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use weft_bgp::{PeerConfig, Routes};
 use weft_dataplane::EgressGuard;
 use weft_dataplane::balancer_traffic::BalancerTraffic;
@@ -21,9 +20,10 @@ use crate::plan::Context;
 use crate::plan::addresses::VirtualIps;
 use crate::plan::egress::EgressPlan;
 use crate::plan::frontends::{BackendChange, protocol_number};
-use crate::plan::return_path::{Uplink, select_uplink, source_routed_interface};
-use crate::plan::routing::{MarkRoute, RoutingPlan};
+use crate::plan::return_path::has_one_way_flows;
+use crate::plan::routing::RoutingPlan;
 use crate::problem::Problem;
+use weft_dataplane::aliases::assign_aliases;
 
 /// The next change of the kernel's state.
 pub(crate) enum Step {
@@ -65,56 +65,40 @@ impl TableUpdate {
         context: Context<'_>,
         virtual_ips: &VirtualIps<'_>,
         egress: &EgressPlan,
+        routing: &RoutingPlan,
     ) -> Self {
         let in_family = |address: &IpAddr| Family::of(*address) == family;
         if !virtual_ips.keys().chain(egress.rules.iter().map(|rule| &rule.address)).any(in_family) {
             return Self::Remove;
         }
         let own = virtual_ips.iter().filter(|(address, _)| in_family(address));
-        let source_routed = own
-            .clone()
-            .filter_map(|(address, ip)| source_routed_interface(context, *address, ip.pool));
-        let has_source_rule = source_routed.clone().next().is_some();
-        let subnets = source_routed.flat_map(|interface| &interface.addresses).map(IpNet::trunc);
-        let services = own.flat_map(|(_, ip)| &ip.services);
-        let Context { cluster, config, host, .. } = context;
+        let forwarded = own.clone().filter(|(_, ip)| ip.is_forwarded());
+        let aliases = assign_aliases(forwarded.clone().map(|(address, _)| *address));
+        let one_way = forwarded.filter(|(address, ip)| has_one_way_flows(context, **address, ip));
+        let services = own.clone().flat_map(|(_, ip)| &ip.services);
+        let Context { cluster, config, host, settings, .. } = context;
+        let inputs = RuleInputs {
+            overlay: cluster.own_overlay().iter().copied().find(in_family),
+            canary: cluster.canary.iter().copied().find(in_family),
+            mtu: cluster.mtu,
+            aliases,
+            one_way: one_way.map(|(address, _)| *address).collect(),
+            gateway_marks: routing.gateway_marks.clone(),
+            checks_marks: host.marked_families.contains(&family),
+            uses_bgp: own.clone().any(|(_, ip)| settings.uses_bgp(ip.pool)),
+            egress: egress.rules.clone(),
+            pod_cidrs: cluster.pod_cidrs.clone(),
+            exempt_cidrs: [&cluster.pod_cidrs[..], &config.no_masquerade_cidrs].concat(),
+            protected_ports: [config.mesh_port, config.vxlan_port],
+            api_vips: cluster.protected.api_vips.iter().copied().filter(in_family).collect(),
+            snat_clients: host.snat_clients.clone(),
+        };
         Self::Write(Box::new(TableContents {
             frontends: services.flat_map(|service| &service.frontends).cloned().collect(),
-            shared: shared_elements(family, context, virtual_ips, egress),
-            inputs: RuleInputs {
-                overlay: cluster.own_overlay().into(),
-                mtu: cluster.mtu,
-                egress: egress.rules.clone(),
-                exempt_cidrs: [&cluster.pod_cidrs[..], &config.no_masquerade_cidrs].concat(),
-                protected_ports: [config.mesh_port, config.vxlan_port],
-                api_vips: cluster.protected.api_vips.iter().copied().collect(),
-                snat_clients: host.snat_clients.clone(),
-                source_routed_subnets: has_source_rule
-                    .then(|| subnets.filter(|net| in_family(&net.addr())).collect()),
-                lacks_dup: host.lacks_dup,
-            },
+            shared: shared_elements(family, context, virtual_ips, egress, &inputs),
+            inputs,
         }))
     }
-}
-
-pub(super) fn plan_routing(
-    context: Context<'_>,
-    virtual_ips: &VirtualIps<'_>,
-    egress: &EgressPlan,
-) -> RoutingPlan {
-    let mut plan = RoutingPlan::default();
-    let families = BTreeSet::from_iter(virtual_ips.keys().copied().map(Family::of));
-    let forwarded = families.into_iter().filter(|_| !context.host.lacks_dup);
-    plan.routes.extend(forwarded.map(MarkRoute::reverse_path));
-    plan.routes.extend(egress.rules.iter().filter_map(|rule| rule.route));
-    for (address, ip) in virtual_ips {
-        if let Uplink::Gateway { link, gateway } = select_uplink(context, *address, ip.pool)
-            && context.lan.report.interface_for(gateway, &[]).is_none()
-        {
-            plan.unrouted_gateways.insert(gateway, link);
-        }
-    }
-    plan
 }
 
 /// Includes the ports that only the service proxy forwards.

@@ -23,7 +23,6 @@ use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_proto::api::load_balancer::{LoadBalancerStatus, VirtualIpStatus};
 
-use self::effects::plan_routing;
 pub(crate) use self::effects::{
     Announcements, Observations, RuleUpdate, Step, TableContents, TableUpdate,
 };
@@ -45,6 +44,7 @@ use crate::plan::guard::plan_guard;
 use crate::plan::host::ProbeTargets;
 use crate::plan::return_path::own_capabilities;
 use crate::plan::routes::plan_sessions;
+use crate::plan::routing::RoutingPlan;
 use crate::problem::{Problem, Subject};
 use crate::readiness::{Evidence, Readiness};
 use crate::report::{
@@ -308,14 +308,13 @@ impl Core {
             tracing::info!("the load balancer starts with the objects from {source}");
             self.previous_rules = None;
         }
-        let tables = Family::ALL.map(|family| match self.previous_rules {
-            Some(_) => TableUpdate::Keep,
-            None => TableUpdate::plan(family, context, &virtual_ips, &self.pending_egress),
+        let egress = &self.pending_egress;
+        let routing =
+            self.previous_rules.is_none().then(|| RoutingPlan::new(context, &virtual_ips, egress));
+        let tables = Family::ALL.map(|family| match &routing {
+            None => TableUpdate::Keep,
+            Some(routing) => TableUpdate::plan(family, context, &virtual_ips, egress, routing),
         });
-        let routing = self
-            .previous_rules
-            .is_none()
-            .then(|| plan_routing(context, &virtual_ips, &self.pending_egress));
         RuleUpdate { guard: self.plan_guard(context), routing, tables }
     }
 

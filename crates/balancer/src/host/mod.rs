@@ -5,18 +5,14 @@ mod pod_interfaces;
 mod reply_probe;
 mod routing;
 
-use std::env;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use nix::libc::EOPNOTSUPP;
+use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_netlink::events::{Events, Source};
 use weft_netlink::route::{self, Link, Route};
-use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::expr::Rule;
-use weft_nftables::fib::supports_rule;
 use weft_proto::Family;
 use weft_proto::names::{FIRST_BALANCER_TABLE, RT_PROTOCOL, is_host_ifname};
 
@@ -26,13 +22,9 @@ use crate::plan::egress::Attachment;
 use crate::plan::host::{DefaultRoute, HostView, ProbeTargets};
 use crate::plan::routing::RoutingPlan;
 
-/// Environment variable that lets tests simulate a kernel without `dup`.
-const NO_DUP_ENV: &str = "WEFT_TEST_WITHOUT_DUP";
-
 pub(crate) struct Host {
     socket: NetlinkSocket,
     events: Events,
-    lacks_dup: bool,
     default_routes: Vec<DefaultRoute>,
     firewall: Firewall,
     pods: PodInterfaces,
@@ -53,7 +45,6 @@ impl Host {
             default_routes: read_default_routes(&mut socket)?,
             socket,
             events,
-            lacks_dup: !supports_dup()?,
             firewall: Firewall::open()?,
             pods,
             routing: None,
@@ -63,9 +54,9 @@ impl Host {
 
     pub(crate) fn view(&self) -> HostView {
         HostView {
-            lacks_dup: self.lacks_dup,
             default_routes: self.default_routes.clone(),
             strict_families: self.firewall.strict_families.clone(),
+            marked_families: self.firewall.marked_families.clone(),
             snat_clients: self.pods.snat_clients(),
         }
     }
@@ -129,17 +120,6 @@ pub(crate) fn remove_routing() -> Result<(), NetlinkError> {
     routing::sync(&mut NetlinkSocket::open(NETLINK_ROUTE)?, &RoutingPlan::default())
 }
 
-/// Returns true if nftables supports `dup` in every IP family that it supports at all.
-pub fn supports_dup() -> Result<bool, NetlinkError> {
-    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
-    let mut supports = |family: Family| {
-        let probe = Rule::default().duplicate_to(family.unspecified());
-        supports_rule(&mut socket, family.af_number(), probe)
-            || !supports_rule(&mut socket, family.af_number(), Rule::default().counter())
-    };
-    Ok(env::var_os(NO_DUP_ENV).is_none() && Family::ALL.into_iter().all(&mut supports))
-}
-
 fn read_default_routes(socket: &mut NetlinkSocket) -> Result<Vec<DefaultRoute>, NetlinkError> {
     let mut routes = socket.query(&route::dump(RTM_GETROUTE, None), |payload| {
         Route::parse(payload).filter(|route| {
@@ -149,19 +129,11 @@ fn read_default_routes(socket: &mut NetlinkSocket) -> Result<Vec<DefaultRoute>, 
         })
     })?;
     routes.sort_by_key(|route| (route.table != RT_TABLE_MAIN, route.metric));
-    let rules = socket.query(&route::dump(RTM_GETRULE, None), route::Rule::parse);
-    let mut rules = ignore_errnos(rules, &[EOPNOTSUPP])?;
-    rules.retain(|rule| !rule.inverted);
     let convert = |route: Route| DefaultRoute {
         family: Family::of_net(&route.dst),
         is_in_main_table: route.table == RT_TABLE_MAIN,
         links: route.links().collect(),
         gateway: route.gateway,
-        sources: rules
-            .iter()
-            .filter(|rule| rule.table == route.table)
-            .filter_map(|rule| rule.src)
-            .collect(),
     };
     Ok(routes.into_iter().map(convert).collect())
 }

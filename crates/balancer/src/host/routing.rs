@@ -112,9 +112,6 @@ fn sync_routes(socket: &mut NetlinkSocket, plan: &RoutingPlan) -> Result<(), Net
         let key = (IpNet::new_assert(route.family.unspecified(), 0), route.table());
         wanted.extend(Target::resolve(socket, route.next_hop).map(|target| (key, target)));
     }
-    for (&gateway, &link) in &plan.unrouted_gateways {
-        wanted.insert((gateway.into(), FIRST_BALANCER_TABLE), Target::Link(link));
-    }
     let is_own = |route: &Route| route.protocol == RT_PROTOCOL && TABLES.contains(&route.table);
     let found = socket
         .query(&route::dump(RTM_GETROUTE, None), |payload| Route::parse(payload).filter(is_own))?;
@@ -169,10 +166,6 @@ fn plan_rules(plan: &RoutingPlan) -> BTreeSet<OwnRule> {
         });
         let (priority, table) = (BALANCER_RULE_PRIORITY, RT_TABLE_MAIN);
         rules.insert(OwnRule { priority, table, suppress_prefix_len, ..rule });
-    }
-    for &gateway in plan.unrouted_gateways.keys() {
-        let rule = lookup(Family::of(gateway), FIRST_BALANCER_TABLE);
-        rules.insert(OwnRule { dst: Some(gateway.into()), ..rule });
     }
     rules
 }

@@ -11,19 +11,33 @@ use weft_nftables::expr::{REG, Rule};
 use weft_nftables::set::SetNames;
 use weft_proto::Family;
 
-use super::sets::{PORT_BLOCKS, node_number};
+use super::sets::{ADDRESSES, ALIAS_ADDRESSES, PORT_BLOCKS, node_number};
 use crate::plan::egress::SourceNat;
+use weft_dataplane::aliases::alias_range;
 
 const ICMP_HEADER_LEN: u32 = 8;
 const TCP_HEADER_LEN: u32 = 20;
-const DPORT_OFFSET: u32 = 2;
+pub(super) const DPORT_OFFSET: u32 = 2;
 pub(super) const ICMP_ID_OFFSET: u32 = 4;
 
-/// The inputs of the rules, other than the frontends.
+/// The inputs of one family's rules, other than the frontends.
 pub(crate) struct RuleInputs {
-    /// This node's overlay addresses.
-    pub overlay: Vec<IpAddr>,
+    /// This node's overlay address.
+    pub overlay: Option<IpAddr>,
+    /// The address of this node's canary.
+    pub canary: Option<IpAddr>,
     pub mtu: u32,
+    /// The virtual IPs whose packets the rules forward, each with its alias.
+    pub aliases: BTreeMap<IpAddr, IpAddr>,
+    /// Those for which this node may see only one direction of a connection.
+    pub one_way: BTreeSet<IpAddr>,
+    /// See [`RoutingPlan::gateway_marks`](crate::plan::routing::RoutingPlan::gateway_marks).
+    pub gateway_marks: BTreeMap<IpAddr, u32>,
+    /// Whether the host's firewall has a reverse path check that reads the packet mark.
+    pub checks_marks: bool,
+    /// Whether a router may have a route to a virtual IP.
+    pub uses_bgp: bool,
+    pub pod_cidrs: Vec<IpNet>,
     pub egress: Vec<SourceNat>,
     /// The destinations to which no egress IP applies.
     pub exempt_cidrs: Vec<IpNet>,
@@ -33,10 +47,17 @@ pub(crate) struct RuleInputs {
     pub api_vips: Vec<IpAddr>,
     /// For each pod address, the clients to which the pod would reply through another interface.
     pub snat_clients: BTreeMap<IpAddr, BTreeSet<IpNet>>,
-    /// The subnets of the interfaces to which routing rules send the packets from a virtual IP. `None`
-    /// without such a rule.
-    pub source_routed_subnets: Option<BTreeSet<IpNet>>,
-    pub lacks_dup: bool,
+}
+
+/// An address of a packet, or of its conntrack entry.
+#[derive(Clone, Copy)]
+pub(super) enum Address {
+    Source,
+    Destination,
+    OriginalSource,
+    OriginalDestination,
+    ReplySource,
+    ReplyDestination,
 }
 
 /// The headers that identify a packet's connection.
@@ -69,44 +90,86 @@ pub(super) struct RuleBuilder<'a> {
     pub names: &'a SetNames,
     pub family: Family,
     pub me: NodeKey,
-    pub lacks_dup: bool,
+    pub inputs: &'a RuleInputs,
+    /// The smallest CIDR that has all forwarded addresses.
+    forwarded_range: IpNet,
+}
+
+impl<'a> RuleBuilder<'a> {
+    pub(super) fn new(
+        names: &'a SetNames,
+        family: Family,
+        me: NodeKey,
+        inputs: &'a RuleInputs,
+    ) -> Self {
+        let mut addresses = inputs.aliases.keys();
+        let mut range = IpNet::from(addresses.next().copied().unwrap_or(family.unspecified()));
+        if let Some(last) = addresses.next_back() {
+            while let Some(wider) = range.supernet().filter(|_| !range.contains(last)) {
+                range = wider;
+            }
+        }
+        Self { names, family, me, inputs, forwarded_range: range }
+    }
 }
 
 impl RuleBuilder<'_> {
-    /// Sends a copy to the next hop in [`REG`], optionally through the interface in the register `device`.
-    /// Without `dup`, no plan sends a packet to another node, and nothing is sent.
-    pub(super) fn duplicate(&self, rule: Rule, device: Option<u32>) -> Rule {
-        match device {
-            _ if self.lacks_dup => rule,
-            Some(device) => rule.duplicate_through(REG, device),
-            None => rule.duplicate_via(REG),
+    /// Loads an address into [`REG`].
+    pub(super) fn load(&self, rule: Rule, address: Address) -> Rule {
+        match address {
+            Address::Source => rule.load_address(true, self.family, REG),
+            Address::Destination => rule.load_address(false, self.family, REG),
+            Address::OriginalSource => rule.load_original_saddr(self.family, REG),
+            Address::OriginalDestination => rule.load_original_daddr(self.family, REG),
+            Address::ReplySource => rule.load_reply_saddr(self.family, REG),
+            Address::ReplyDestination => rule.load_reply_daddr(self.family, REG),
         }
     }
 
-    pub(super) fn has_egress_ips(&self, inputs: &RuleInputs) -> bool {
-        inputs.egress.iter().any(|nat| Family::of(nat.address) == self.family)
+    /// Matches a virtual IP whose packets these rules forward. Most other addresses need no set lookup.
+    pub(super) fn is_forwarded(&self, rule: Rule, address: Address) -> Rule {
+        self.is_in(self.load(self.may_be_forwarded(rule, address), address), ADDRESSES)
+    }
+
+    pub(super) fn may_be_forwarded(&self, rule: Rule, address: Address) -> Rule {
+        self.load(rule, address).is_within(self.forwarded_range)
+    }
+
+    pub(super) fn may_be_alias(&self, rule: Rule, address: Address) -> Rule {
+        self.load(rule, address).is_within(alias_range(self.family))
+    }
+
+    pub(super) fn cannot_be_alias(&self, rule: Rule, address: Address) -> Rule {
+        self.load(rule, address).is_outside(alias_range(self.family))
+    }
+
+    pub(super) fn is_alias(&self, rule: Rule, address: Address) -> Rule {
+        self.is_in(self.load(self.may_be_alias(rule, address), address), ALIAS_ADDRESSES)
+    }
+
+    pub(super) fn pod_cidrs(&self) -> impl Iterator<Item = IpNet> {
+        self.inputs.pod_cidrs.iter().copied().filter(|cidr| Family::of_net(cidr) == self.family)
+    }
+
+    /// Matches a destination outside the pod network.
+    pub(super) fn to_outside(&self) -> Rule {
+        self.pod_cidrs().fold(rule(), Rule::not_destination)
     }
 
     /// Keeps TCP segments small enough for the tunnel, which any connection may take after a failover.
-    pub(super) fn clamp_mss(&self, inputs: &RuleInputs) -> Rule {
+    pub(super) fn clamp_mss(&self, syn: Rule) -> Rule {
         let headers = TCP_HEADER_LEN + if self.family.is_ipv6() { 40 } else { 20 };
-        let mss = inputs.mtu.checked_sub(headers).and_then(|mss| mss.try_into().ok());
-        rule().syn().l4proto(IPPROTO_TCP).clamp_mss_to(mss.unwrap_or(u16::MAX))
-    }
-
-    /// Matches an IPv4 UDP datagram that is longer than `mtu`, and that a router may fragment.
-    pub(super) fn fragmentable_datagram(&self, mtu: u32) -> Option<Rule> {
-        let mtu = mtu.try_into().unwrap_or(u16::MAX);
-        (self.family == Family::V4).then(|| rule().l4proto(IPPROTO_UDP).needs_fragmentation(mtu))
+        let mss = self.inputs.mtu.checked_sub(headers).and_then(|mss| mss.try_into().ok());
+        syn.l4proto(IPPROTO_TCP).clamp_mss_to(mss.unwrap_or(u16::MAX))
     }
 
     /// Returns the rules that choose the node for a reply to an egress IP, and go to the chain `next`.
-    pub(super) fn egress_reply_rules(&self, next: &str) -> [Rule; 3] {
-        let echo_reply = self.icmp(if self.family.is_ipv6() { 129 } else { 0 });
+    pub(super) fn egress_reply_rules(&self, start: fn() -> Rule, next: &str) -> [Rule; 3] {
+        let echo_reply = if self.family.is_ipv6() { 129 } else { 0 };
         [
-            (rule().l4proto(IPPROTO_TCP), DPORT_OFFSET),
-            (rule().l4proto(IPPROTO_UDP), DPORT_OFFSET),
-            (echo_reply, ICMP_ID_OFFSET),
+            (start().l4proto(IPPROTO_TCP), DPORT_OFFSET),
+            (start().l4proto(IPPROTO_UDP), DPORT_OFFSET),
+            (start().l4proto(self.icmp_protocol()).icmp_type(echo_reply), ICMP_ID_OFFSET),
         ]
         .map(|(rule, offset)| self.choose_node_by_port(rule, offset).goto(next))
     }
@@ -135,14 +198,6 @@ impl RuleBuilder<'_> {
 
     pub(super) fn is_for_me(&self) -> Rule {
         rule().has_priority(node_number(self.me))
-    }
-
-    pub(super) fn to_any_of(&self, rule: Rule, set: &str) -> Rule {
-        self.is_in(rule.load_address(false, self.family, REG), set)
-    }
-
-    pub(super) fn is_from_any_of(&self, rule: Rule, set: &str) -> Rule {
-        self.is_in(rule.load_address(true, self.family, REG), set)
     }
 
     pub(super) fn is_in(&self, key: Rule, set: &str) -> Rule {
@@ -233,7 +288,18 @@ impl RuleBuilder<'_> {
     }
 
     pub(super) fn icmp(&self, kind: u8) -> Rule {
-        rule().l4proto(self.icmp_protocol()).icmp_type(kind)
+        rule().icmp_type(kind).l4proto(self.icmp_protocol())
+    }
+
+    /// Returns a rule for each type of ICMP error that concerns a connection.
+    pub(super) fn icmp_errors(&self) -> impl Iterator<Item = Rule> {
+        let kinds: &[u8] = if self.family.is_ipv6() { &[1, 2, 3] } else { &[3, 11] };
+        kinds.iter().map(|kind| self.icmp(*kind))
+    }
+
+    /// Matches the type of ICMP error that reports a path MTU.
+    pub(super) fn too_big(&self) -> Rule {
+        self.icmp(if self.family.is_ipv6() { 2 } else { 3 })
     }
 
     pub(super) fn icmp_protocol(&self) -> u8 {

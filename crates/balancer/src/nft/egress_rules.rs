@@ -28,6 +28,10 @@ pub(super) struct EgressRules<'a> {
 }
 
 impl EgressRules<'_> {
+    pub(super) fn has_addresses(&self) -> bool {
+        self.own().next().is_some()
+    }
+
     /// Returns the rules for the NAT chain in postrouting.
     pub(super) fn snat_rules(&self) -> Vec<Rule> {
         let from_pod = || rule().iif_group(POD_GROUP);
@@ -35,7 +39,7 @@ impl EgressRules<'_> {
             from_pod().not_oif_prefix(BRIDGE),
             from_pod().has_mark_bits(EGRESS_ROUTE_MASK).oif_prefix(VXLAN),
         ];
-        let needed = leaving.into_iter().filter(|_| self.own().next().is_some());
+        let needed = leaving.into_iter().filter(|_| self.has_addresses());
         needed.map(|rule| rule.goto("egress")).collect()
     }
 
@@ -46,7 +50,7 @@ impl EgressRules<'_> {
 
     pub(super) fn chains(&self) -> Vec<ChainSpec> {
         let mut chains = Vec::new();
-        if self.own().next().is_some() {
+        if self.has_addresses() {
             chains.extend(self.snat_chains());
         }
         if self.routed().next().is_some() {

@@ -1,12 +1,17 @@
-//! The nftables tables `ip weft-lb` and `ip6 weft-lb`. The `inet` family lacks the `dup` expression.
+//! The nftables tables `ip weft-lb` and `ip6 weft-lb`.
 
+mod base_chains;
 mod builder;
 mod canary_rules;
 mod egress_rules;
+mod established_rules;
+mod nat_rules;
+mod one_way_rules;
 mod previous;
-mod reply_samples;
+mod relay_rules;
+mod request_rules;
 mod return_rules;
-mod rules;
+pub(crate) mod rollback;
 mod sets;
 mod writer;
 

@@ -1,8 +1,8 @@
 //! The rules that send a reply back through the nodes that forwarded its request (`Symmetric` forwarding).
 //!
 //! ```text
-//! leaving ─► reply ────┬─► find-hop ─┬─► another node: send
-//! returned ────────────┘             └─► this node: to the client
+//! translated ─► pod-reply ─┬─► find-hop ─┬─► another node: reroute
+//! returned ────────────────┘             └─► this node: to the client
 //! ```
 //!
 //! The *previous hop* of a connection is the node that last sent one of its packets here, or this node if
@@ -11,65 +11,27 @@
 //!
 //! Between rules, the chosen node's number is kept in the packet's tc priority.
 
-use weft_netlink::conntrack::uapi::IPS_ASSURED;
-use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_netlink::conntrack::uapi::{IPS_ASSURED, IPS_EXPECTED, IPS_NAT_MASK};
+use weft_netlink::uapi::IPPROTO_TCP;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::{EGRESS_ROUTE_MASK, RELAYED_MARK};
-use weft_proto::Family;
-use weft_proto::names::{BRIDGE, MIN_MTU, POD_GROUP, VXLAN};
+use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
-use super::builder::{Headers, RuleBuilder, RuleInputs, accept, discard, leave, rule};
-use super::reply_samples;
+use super::builder::{Address, Headers, RuleBuilder, accept, discard, leave, rule};
 use super::sets::*;
 
 impl RuleBuilder<'_> {
-    pub(super) fn return_chains(&self, inputs: &RuleInputs) -> Vec<ChainSpec> {
+    pub(super) fn return_chains(&self) -> Vec<ChainSpec> {
         let mut chains = Vec::from(self.hop_recording_chains());
-        chains.extend([
-            self.keep_hop_chain(Headers::Outer),
-            self.leaving_chain(),
-            self.returned_chain(inputs),
-        ]);
-        chains.extend(self.find_hop_chains(Headers::Reply, "send-reply"));
-        let large =
-            self.fragmentable_datagram(MIN_MTU).map(|rule| rule.iif_prefix(VXLAN).goto("reroute"));
-        chains.push(ChainSpec::new(
-            "send-reply",
-            large
-                .into_iter()
-                .chain(jump_if_sample("sample-reply"))
-                .chain([rule().goto("send-copy")]),
-        ));
-        chains.extend(self.sample_chains());
-        if self.family == Family::V4 {
-            chains.extend(self.find_hop_chains(Headers::PodReply, "reroute"));
-        }
-        chains.extend(self.reply_chains(inputs));
-        chains.push(self.reply_to_virtual_ip_chain());
-        if self.has_egress_ips(inputs) {
-            // `dup` requires dropping the original, which would fail the local socket's send. So
-            // the reply is rerouted instead.
-            let local = self.is_reply_to_virtual_ip().goto("local-reply");
-            chains.push(ChainSpec::at(Stage::BalancerLocalReplies, [local]));
-            chains.push(ChainSpec::new("local-reply", self.egress_reply_rules("reroute")));
-        }
+        chains.extend([self.keep_hop_chain(Headers::Outer), self.reply_leaves_chain()]);
+        chains.extend(
+            [Headers::Reply, Headers::PodReply].into_iter().flat_map(|it| self.find_hop_chains(it)),
+        );
+        chains.extend(self.send_reply_chains());
+        chains.extend(self.pod_reply_chains());
+        chains.extend(self.returned_chains());
         chains
-    }
-
-    /// Returns the rule that routes a pod's large IPv4 UDP reply to the previous hop. `dup` would set
-    /// DF, and routers may have to fragment the datagram.
-    pub(super) fn large_reply_rule(&self) -> Option<Rule> {
-        let reply = self.fragmentable_datagram(MIN_MTU)?.iif_group(POD_GROUP).in_direction(true);
-        let symmetric = self.is_in(self.load_frontend(reply, Headers::PodReply), SYMMETRIC);
-        // The service proxy handles the connections of this node and its pods.
-        Some(
-            symmetric
-                .destination_not_local()
-                .not_routed_via(BRIDGE)
-                .jump(&Headers::PodReply.chain("find-hop")),
-        )
     }
 
     /// Returns the chains that record the previous hop of a request.
@@ -130,9 +92,10 @@ impl RuleBuilder<'_> {
         ChainSpec::new(&headers.chain("keep-hop"), rules)
     }
 
-    /// Returns the chains that look up a reply's previous hop and go to the chain `next`. They return
+    /// Returns the chains that look up a reply's previous hop and send the reply there. They return
     /// to the calling chain if the reply must leave from this node.
-    fn find_hop_chains(&self, headers: Headers, next: &str) -> [ChainSpec; 3] {
+    fn find_hop_chains(&self, headers: Headers) -> [ChainSpec; 3] {
+        let next = &headers.chain("send");
         // On a detour, a reply can pass a node that it has already left. The stored hop would make it loop.
         let direct = rule().lacks_mark(RELAYED_MARK);
         let recalled = self.choose_node_by(self.load_flow(direct, headers), HOPS);
@@ -153,128 +116,106 @@ impl RuleBuilder<'_> {
         ]
     }
 
-    fn leaving_chain(&self) -> ChainSpec {
-        let mut rules = vec![
-            self.is_from_any_of(rule(), ADDRESSES).goto("reply"),
-            self.is_reply_to_virtual_ip().goto("reply-to-virtual-ip"),
-            // A copied reply that is too large causes no ICMP error that reaches the pod. So the client's MSS
-            // must fit this node's route to the client, which the kernel looks up here.
-            self.to_any_of(rule().syn().l4proto(IPPROTO_TCP), ADDRESSES).clamp_mss(),
+    /// Returns the chains that send a reply to the chosen node, unless it must stay.
+    fn send_reply_chains(&self) -> [ChainSpec; 3] {
+        let stay = |rule: Rule| leave(rule.set_priority(0));
+        let pod_reply = [
+            // The service proxy handles the connections of this node.
+            stay(rule().destination_local()),
+            self.is_in(self.load_frontend(rule(), Headers::PodReply), SYMMETRIC).goto("reroute"),
+            self.canary_reply().goto("reroute"),
+            rule().has_ct_status(IPS_EXPECTED).goto("reroute"),
+            stay(rule()),
         ];
-        if self.family == Family::V4 {
-            let datagram = rule().l4proto(IPPROTO_UDP).load_original_daddr(self.family, REG);
-            rules.push(self.restore_destination(self.is_in(datagram, ADDRESSES)));
-        }
-        ChainSpec::at(Stage::BalancerLeaving, rules)
-    }
-
-    /// Returns the chains for the packets that leave this node with a virtual IP as their source.
-    fn reply_chains(&self, inputs: &RuleInputs) -> [ChainSpec; 4] {
-        // Replies from the host network leave directly, because dropping the original after `dup`
-        // would fail the socket's send.
-        let from_pod = self.load_frontend(rule().iif_group(POD_GROUP), Headers::Reply);
-        let reply = [
-            self.canary_reply().goto("canary-reply"),
-            // The tunnel's own route lookup must not see the mark.
-            rule().oif_prefix(VXLAN).clear_mark_bits(EGRESS_ROUTE_MASK),
-            self.restore_client(rule().in_direction(true).l4proto(IPPROTO_UDP)),
-            self.restore_destination(rule().l4proto(IPPROTO_UDP).oif_prefix(VXLAN)),
-            rule().oif_prefix(BRIDGE).goto("reply-leaves"),
-            self.clamp_mss(inputs),
-            self.is_in(from_pod, SYMMETRIC).goto("symmetric-reply"),
-            rule().goto("reply-leaves"),
-        ];
-        let gateway_key = || self.load_source_and_link(rule(), Rule::load_oif_index);
-        let symmetric = [
-            rule().jump("find-hop-reply"),
-            self.lookup(gateway_key(), UPLINK_GATEWAYS).goto("to-gateway"),
-            rule().goto("reply-leaves"),
-        ];
-        let to_gateway =
-            [rule().jump("prepare-copy"), self.send_to_gateway(gateway_key(), UPLINK_GATEWAYS)];
+        let to_pod = |cidr| stay(rule().destination(cidr).routed_via(BRIDGE));
+        let reply = self.pod_cidrs().map(to_pod).chain([
+            stay(rule().destination_local()),
+            rule().untracked().goto("send-untracked-reply"),
+            rule().goto("reroute"),
+        ]);
+        // Only TCP's sequence number keeps the replies to different clients apart in `DESTINATIONS`.
+        let untracked = [rule().l4proto(IPPROTO_TCP).goto("reroute"), stay(rule())];
         [
-            ChainSpec::new("reply", reply),
-            ChainSpec::new("reply-leaves", jump_if_sample("sample-sent")),
-            ChainSpec::new("symmetric-reply", symmetric),
-            ChainSpec::new("to-gateway", to_gateway),
+            ChainSpec::new(&Headers::PodReply.chain("send"), pod_reply),
+            ChainSpec::new(&Headers::Reply.chain("send"), reply),
+            ChainSpec::new("send-untracked-reply", untracked),
         ]
     }
 
-    /// Returns the chain for packets from a virtual IP that arrive through the tunnel. Like requests,
-    /// they are forwarded with `dup`, so this node needs no conntrack entry.
-    fn returned_chain(&self, inputs: &RuleInputs) -> ChainSpec {
-        // A copy would reach this node's sockets and pods without passing their firewall.
-        let mut rules = vec![accept(rule().destination_local()), accept(rule().routed_via(BRIDGE))];
-        let api_vips =
-            inputs.api_vips.iter().filter(|address| Family::of(**address) == self.family);
-        rules.extend(api_vips.map(|address| accept(rule().destination((*address).into()))));
-        let gateway_key = |rule| self.load_source_and_link(rule, Rule::load_route_oif_index);
-        let from_egress_ip = self.is_from_any_of(rule(), EGRESS_IPS);
-        let link = self.load_source_and_link(from_egress_ip, Rule::load_route_oif_index);
-        let source = self.load_virtual_ip(rule(), Headers::Reply);
+    /// Returns the chains for the replies of this node's pods. Those of the host network leave directly.
+    fn pod_reply_chains(&self) -> [ChainSpec; 2] {
+        let reply = self.may_be_forwarded(rule(), Address::OriginalDestination);
+        // A pod has opened a connection that a conntrack helper expects, as with TFTP.
+        let related = rule().has_ct_status(IPS_EXPECTED).iif_group(POD_GROUP).in_direction(false);
+        let related = self.choose_node_by(self.load(related, Address::ReplyDestination), OWNERS);
+        let translated = [
+            reply.iif_group(POD_GROUP).in_direction(true).goto("pod-reply"),
+            self.canary_answer_rule(),
+            related.goto(&Headers::PodReply.chain("send")),
+        ];
+        let mut rules = vec![rule().jump(&Headers::PodReply.chain("find-hop"))];
+        let symmetric = self.is_in(self.load_frontend(rule(), Headers::PodReply), SYMMETRIC);
+        rules.extend(self.select_gateway(symmetric, Address::OriginalDestination));
+        rules.push(accept(rule()));
+        [ChainSpec::new("translated", translated), ChainSpec::new("pod-reply", rules)]
+    }
+
+    /// Returns the chains for the packets from a virtual IP that arrive through the tunnel.
+    fn returned_chains(&self) -> [ChainSpec; 3] {
+        let mut rules = vec![self.canary_returned_rule()];
+        if !self.inputs.egress.is_empty() {
+            rules.push(
+                self.is_in(self.load(rule(), Address::Source), EGRESS_IPS).goto("egress-exit"),
+            );
+        }
+        let related = rule().has_ct_status(IPS_EXPECTED).load_source_mac(REG);
+        let related = self.load_flow(self.choose_node_by(related, SENDERS), Headers::Reply);
+        let node = self.register_after_flow();
+        let source = self.load(rule(), Address::Source);
         rules.extend([
-            // Other nodes' pods must not reach this node's private networks.
-            discard(link.not_in(&self.names.get(EGRESS_LINKS), REG)),
+            related.load_priority(node).update_map(FLOWS, REG, node, FLOW_TIMEOUT).set_priority(0),
             // The owner's stored hop may date from before it took over, and would send the reply back.
             source.not_in(&self.names.get(OWNED), REG).jump("find-hop-reply"),
-            rule().jump("prepare-copy"),
+            rule().goto("exit"),
         ]);
-        // A client without a route is not sampled, because a blackhole route is a deliberate ban.
-        rules.extend(reply_samples::candidates().map(|rule| rule.has_route().jump("sample-reply")));
-        rules.push(self.send_to_gateway(gateway_key(rule()), UPLINK_GATEWAYS));
-        // The kernel routes no packet whose source is local, as a floating IP can be.
-        let copy =
-            |rule: Rule| discard(self.duplicate(rule.load_address(false, self.family, REG), None));
-        rules.extend(self.fragmentable_datagram(MIN_MTU).map(|large| copy(large.source_local())));
-        rules.extend(self.fragmentable_datagram(MIN_MTU).map(accept));
-        // Unlike the route lookup above, `dup` ignores the source address, and would take the default route.
-        if let Some(subnets) = &inputs.source_routed_subnets {
-            let off_link = subnets.iter().copied().fold(rule(), Rule::not_destination);
-            rules.push(self.send_to_gateway(gateway_key(off_link), SOURCE_GATEWAYS));
+        let link = REG + self.address_registers();
+        let link = self.load(rule(), Address::Source).load_route_oif_index(link);
+        let egress = [
+            self.is_in(link, EGRESS_LINKS).goto("exit"),
+            rule().destination_local().goto("clear-mark"),
+            rule().routed_via(BRIDGE).goto("clear-mark"),
+            // Other nodes' pods must not reach this node's private networks.
+            discard(rule()),
+        ];
+        let mut exit = vec![rule().jump("clear-mark")];
+        exit.extend(self.select_gateway(rule(), Address::Source));
+        // The kernel routes no packet whose source is local, as a floating IP can be. NAT removes the alias.
+        let floating = rule().source_local().has_ct_status(IPS_NAT_MASK);
+        exit.push(self.replace_source(floating, ALIASES));
+        [
+            ChainSpec::new("returned", rules),
+            ChainSpec::new("egress-exit", egress),
+            ChainSpec::new("exit", exit),
+        ]
+    }
+
+    /// Marks a packet for the gateway on its virtual IP's interface, if any address has one.
+    fn select_gateway(&self, rule: Rule, virtual_ip: Address) -> Option<Rule> {
+        let is_needed = !self.inputs.gateway_marks.is_empty();
+        is_needed.then(|| self.lookup(self.load(rule, virtual_ip), GATEWAY_MARKS).store_mark())
+    }
+
+    /// Returns the chain for the packets that leave this node with a virtual IP as their source.
+    fn reply_leaves_chain(&self) -> ChainSpec {
+        let from_address = |rule| self.is_in(self.load(rule, Address::Source), ADDRESSES);
+        let mut rules = vec![
+            from_address(self.canary_reply()).goto("canary-reply"),
+            self.clamp_mss(from_address(rule().syn())),
+        ];
+        if !self.inputs.egress.is_empty() || !self.inputs.gateway_marks.is_empty() {
+            // The tunnel's own route lookup must not see the mark.
+            rules.push(from_address(rule().oif_prefix(VXLAN)).clear_mark_bits(EGRESS_ROUTE_MASK));
         }
-        rules.push(copy(rule()));
-        ChainSpec::new("returned", rules)
+        ChainSpec::new("reply-leaves", rules)
     }
-
-    fn send_to_gateway(&self, key: Rule, gateways: &str) -> Rule {
-        let device = REG + self.address_registers();
-        let gateway = self.lookup(key, gateways).load_address(true, self.family, device);
-        discard(self.duplicate(
-            gateway.lookup(&self.names.get(UPLINKS), device, Some(device)),
-            Some(device),
-        ))
-    }
-
-    fn load_source_and_link(&self, rule: Rule, load_interface: fn(Rule, u32) -> Rule) -> Rule {
-        load_interface(rule.load_address(true, self.family, REG), REG + self.address_registers())
-    }
-
-    /// Returns the chain for replies to another node's pod that has used an egress IP to reach this node.
-    fn reply_to_virtual_ip_chain(&self) -> ChainSpec {
-        let rerouted = accept(self.restore_client(rule()));
-        ChainSpec::new(
-            "reply-to-virtual-ip",
-            [rerouted].into_iter().chain(self.egress_reply_rules("send-copy")),
-        )
-    }
-
-    fn is_reply_to_virtual_ip(&self) -> Rule {
-        self.is_in(rule().in_direction(true).load_original_saddr(self.family, REG), ADDRESSES)
-    }
-
-    /// Undoes the `reroute` chain's rewrite of the destination, for a datagram in conntrack's original
-    /// direction.
-    fn restore_destination(&self, datagram: Rule) -> Rule {
-        let original = datagram.plain_original_direction().load_original_daddr(self.family, REG);
-        original.store_destination(self.family)
-    }
-
-    /// Restores the destination of a reply that `reroute` has sent into the tunnel.
-    fn restore_client(&self, reply: Rule) -> Rule {
-        reply.oif_prefix(VXLAN).load_original_saddr(self.family, REG).store_destination(self.family)
-    }
-}
-
-fn jump_if_sample(chain: &str) -> [Rule; 2] {
-    reply_samples::candidates().map(|rule| rule.jump(chain))
 }

@@ -6,28 +6,41 @@ use std::time::Duration;
 
 use weft_dataplane::SINK_SET;
 use weft_layer2::NodeKey;
-use weft_netlink::codec::{ifname, octets};
+use weft_netlink::codec::{be16, ifname, ip, octets};
+use weft_netlink::conntrack::Tuple;
 use weft_nftables::layout::signals::NODE_NUMBER_MASK;
 use weft_nftables::set::{Element, SetSpec};
 use weft_nftables::types::{CLASSID, ETHER, IFINDEX, IFNAME, IPV4, IPV6, MARK, PORT, PROTO};
 use weft_proto::Family;
 use weft_proto::names::PROBE_PORT;
 
+use super::builder::RuleInputs;
 use crate::plan::Context;
 use crate::plan::addresses::VirtualIps;
 use crate::plan::buckets::{ENDPOINT_BUCKETS, assign_buckets, select_range};
 use crate::plan::egress::EgressPlan;
 use crate::plan::frontends::{Backends, Frontend};
-use crate::plan::return_path::{
-    Uplink, can_return_through, layer2_owner, remote_owner, select_uplink, source_routed_interface,
-};
+use crate::plan::return_path::{can_return_through, layer2_owner, remote_owner};
 
-/// All virtual IPs.
+/// The virtual IPs whose packets the rules forward.
 pub(super) const ADDRESSES: &str = "addresses";
+/// Maps such an address to its alias, and the reverse.
+pub(super) const ALIASES: &str = "aliases";
+pub(super) const ORIGINALS: &str = "originals";
+/// All aliases.
+pub(super) const ALIAS_ADDRESSES: &str = "alias-addresses";
+/// The virtual IPs for which this node may see only one direction of a connection.
+pub(super) const ONE_WAY: &str = "one-way-addresses";
 /// The virtual IPs that no other host uses.
 pub(super) const CLAIMED: &str = "claimed";
 /// Maps a node to its overlay address.
 pub(super) const GATEWAYS: &str = "gateways";
+/// The overlay addresses of the other nodes.
+pub(super) const OVERLAYS: &str = "overlays";
+/// The underlay address and the overlay address of each other node.
+pub(super) const NODE_PAIRS: &str = "node-pairs";
+/// The VXLAN MAC and the overlay address of each other node.
+pub(super) const SENDER_OVERLAYS: &str = "sender-overlays";
 /// All nodes of the cluster.
 pub(super) const MEMBERS: &str = "members";
 pub(super) const FRONTENDS: &str = "frontends";
@@ -81,14 +94,14 @@ pub(super) const OWNERS: &str = "owners";
 pub(super) const OWNED: &str = "owned";
 /// A virtual IP, and the node to which replies go without an element in [`HOPS`].
 pub(super) const DEFAULT_HOPS: &str = "default-hops";
+/// The forwarded addresses for which that node is this one.
+pub(super) const EXITS: &str = "exits";
+/// The other forwarded addresses, each with that node's VXLAN MAC.
+pub(super) const OWNER_SENDERS: &str = "owner-senders";
 /// Maps a connection to its previous hop.
 pub(super) const HOPS: &str = "hops";
-/// Maps a virtual IP and the default route's interface to the gateway that replaces that route.
-pub(super) const UPLINK_GATEWAYS: &str = "uplink-gateways";
-/// Maps a virtual IP and the interface that a source routing rule selects for it to that interface's gateway.
-pub(super) const SOURCE_GATEWAYS: &str = "source-gateways";
-/// Maps a virtual IP to the interface of that gateway.
-pub(super) const UPLINKS: &str = "uplinks";
+/// Maps a virtual IP to the packet mark that selects the gateway on its interface.
+pub(super) const GATEWAY_MARKS: &str = "gateway-marks";
 /// Maps an egress IP and a block of 256 ports to another node.
 pub(super) const PORT_BLOCKS: &str = "port-blocks";
 /// All egress IPs.
@@ -101,10 +114,10 @@ pub(super) const POD_CLASSES: &str = "pod-classes";
 pub(super) const NODES: &str = "nodes";
 /// Maps the port of the canary's probes to this node's canary.
 pub(super) const CANARY: &str = "canary";
-/// A frontend, and a client to which this node has recently tried to forward a reply.
-pub(super) const SAMPLED_REPLIES: &str = "sampled-replies";
-/// The elements of [`SAMPLED_REPLIES`] whose reply has reached postrouting.
-pub(super) const SENT_REPLIES: &str = "sent-replies";
+/// Maps a rerouted packet that has no conntrack entry to its real destination.
+pub(super) const DESTINATIONS: &str = "destinations";
+/// The connections that this node should serve, but for which it still has a relay entry in conntrack.
+pub(super) const BLOCKED_FLOWS: &str = "blocked-flows";
 
 pub(super) const FLOW_TIMEOUT: Duration = Duration::from_secs(180);
 pub(super) const UNPROVEN_HOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,7 +128,7 @@ pub(super) const ESTABLISHED_HOP_TIMEOUT: Duration = Duration::from_secs(3 * 360
 pub(super) const MIN_ESTABLISHED_EXPIRATION: Duration = Duration::from_secs(200);
 /// Much longer than a search, and short enough for a previous owner to notice the new one.
 const SEARCH_START_TIMEOUT: Duration = Duration::from_secs(2);
-const MAX_FLOWS: u32 = 262_144;
+pub(super) const MAX_FLOWS: u32 = 262_144;
 /// How long the segments of an unknown connection are dropped before one gets a reset. The nodes
 /// may disagree about the ring for a moment.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -123,13 +136,11 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(40);
 const MAX_ORPHANS: u32 = 65_536;
 const SINK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SINK_PORTS: u32 = 4096;
-const MAX_SAMPLED_REPLIES: u32 = 256;
-/// Longer than the interval of a DNS client's retries.
-pub(super) const SAMPLED_REPLY_TIMEOUT: Duration = Duration::from_secs(6);
-/// [`SENT_REPLIES`] must never be full, and its elements must outlast those of [`SAMPLED_REPLIES`].
-/// Otherwise, a sent reply would count as dropped.
-const MAX_SENT_REPLIES: u32 = 4 * MAX_SAMPLED_REPLIES;
-const SENT_REPLY_TIMEOUT: Duration = Duration::from_secs(8);
+/// A packet needs its element only until postrouting.
+pub(super) const DESTINATION_TIMEOUT: Duration = Duration::from_millis(200);
+/// Longer than the interval at which the agent reads [`BLOCKED_FLOWS`].
+const BLOCKED_FLOW_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_BLOCKED_FLOWS: u32 = 4096;
 
 pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
     let ip = if family.is_ipv6() { IPV6 } else { IPV4 };
@@ -139,8 +150,15 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
     let by_flow = |name, value: &[u32]| SetSpec::new(name, &[ip, PROTO, PORT, ip, PORT], value);
     vec![
         SetSpec::new(ADDRESSES, &[ip], &[]),
+        SetSpec::new(ALIASES, &[ip], &[ip]),
+        SetSpec::new(ORIGINALS, &[ip], &[ip]),
+        SetSpec::new(ALIAS_ADDRESSES, &[ip], &[]),
+        SetSpec::new(ONE_WAY, &[ip], &[]),
         SetSpec::new(CLAIMED, &[ip], &[]),
         SetSpec::new(GATEWAYS, &[CLASSID], &[ip]),
+        SetSpec::new(OVERLAYS, &[ip], &[]),
+        SetSpec::new(NODE_PAIRS, &[ip, ip], &[]),
+        SetSpec::new(SENDER_OVERLAYS, &[ETHER, ip], &[]),
         SetSpec::new(MEMBERS, &[CLASSID], &[]),
         by_frontend(FRONTENDS, &[], &[]),
         by_frontend(SYMMETRIC, &[], &[]),
@@ -170,10 +188,10 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(OWNERS, &[ip], &[CLASSID]),
         SetSpec::new(OWNED, &[ip], &[]),
         SetSpec::new(DEFAULT_HOPS, &[ip, CLASSID], &[]),
+        SetSpec::new(EXITS, &[ip], &[]),
+        SetSpec::new(OWNER_SENDERS, &[ip, ETHER], &[]),
         by_flow(HOPS, &[CLASSID]).dynamic(MAX_FLOWS, HOP_TIMEOUT),
-        SetSpec::new(UPLINK_GATEWAYS, &[ip, IFINDEX], &[ip]),
-        SetSpec::new(SOURCE_GATEWAYS, &[ip, IFINDEX], &[ip]),
-        SetSpec::new(UPLINKS, &[ip], &[IFINDEX]),
+        SetSpec::new(GATEWAY_MARKS, &[ip], &[MARK]),
         SetSpec::new(PORT_BLOCKS, &[ip, PORT], &[CLASSID]),
         SetSpec::new(EGRESS_IPS, &[ip], &[]),
         SetSpec::new(EGRESS_LINKS, &[ip, IFINDEX], &[]),
@@ -181,9 +199,9 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(NODES, &[ip], &[]),
         SetSpec::new(CANARY, &[PORT], &[ip, PORT]),
         SetSpec::new(SINK_SET, &[PORT], &[]).dynamic(MAX_SINK_PORTS, SINK_TIMEOUT),
-        by_frontend(SAMPLED_REPLIES, &[ip], &[])
-            .dynamic(MAX_SAMPLED_REPLIES, SAMPLED_REPLY_TIMEOUT),
-        by_frontend(SENT_REPLIES, &[ip], &[]).dynamic(MAX_SENT_REPLIES, SENT_REPLY_TIMEOUT),
+        SetSpec::new(DESTINATIONS, &[ip, MARK, MARK], &[ip])
+            .dynamic(MAX_FLOWS, DESTINATION_TIMEOUT),
+        by_flow(BLOCKED_FLOWS, &[]).dynamic(MAX_BLOCKED_FLOWS, BLOCKED_FLOW_TIMEOUT),
     ]
 }
 
@@ -197,6 +215,16 @@ pub(super) fn encode_node(node: NodeKey) -> [u8; 4] {
 
 fn encode_port(port: u16) -> [u8; 4] {
     (u32::from(port) << 16).to_be_bytes()
+}
+
+/// Decodes a key of a set of connections into the tuple of the client's packets.
+pub(super) fn decode_flow(key: &[u8], family: Family) -> Option<Tuple> {
+    let (address, rest) = key.split_at_checked(family.address_len())?;
+    let (protocol, rest) = rest.split_first_chunk::<4>()?;
+    let (port, rest) = rest.split_first_chunk::<4>()?;
+    let (client, client_port) = rest.split_at_checked(family.address_len())?;
+    let endpoint = |address, port: &[u8]| Some((ip(address)?, be16(port.get(..2)?)?).into());
+    Some(Tuple::new(protocol[0], endpoint(client, client_port)?, endpoint(address, port)?))
 }
 
 /// Returns the elements of one frontend on the node `me`.
@@ -257,25 +285,39 @@ pub(crate) fn shared_elements(
     context: Context<'_>,
     virtual_ips: &VirtualIps<'_>,
     egress: &EgressPlan,
+    inputs: &RuleInputs,
 ) -> BTreeSet<Element> {
     let in_family = |address: &IpAddr| Family::of(*address) == family;
     let member = |set, address: IpAddr| Element { set, key: octets(address), value: Vec::new() };
     let mut all = Vec::new();
     for (&address, ip) in virtual_ips.iter().filter(|(it, _)| in_family(it)) {
-        all.push(member(ADDRESSES, address));
         all.extend((!context.lan.is_unclaimed(address, ip.pool)).then(|| member(CLAIMED, address)));
     }
+    for (&address, &alias) in &inputs.aliases {
+        all.extend([
+            member(ADDRESSES, address),
+            member(ALIAS_ADDRESSES, alias),
+            element(ALIASES, &[&octets(address)], &octets(alias)),
+            element(ORIGINALS, &[&octets(alias)], &octets(address)),
+        ]);
+        let mark = inputs.gateway_marks.get(&address);
+        all.extend(mark.map(|it| element(GATEWAY_MARKS, &[&octets(address)], &it.to_ne_bytes())));
+    }
+    all.extend(inputs.one_way.iter().map(|address| member(ONE_WAY, *address)));
     for (name, node) in &context.cluster.members {
-        all.extend(node.underlay.iter().copied().filter(in_family).map(|it| member(NODES, it)));
+        let underlay = node.underlay.iter().copied().filter(in_family);
+        all.extend(underlay.clone().map(|it| member(NODES, it)));
         let gateway =
             node.overlay.iter().copied().find(in_family).filter(|_| *name != context.cluster.me);
-        all.extend(gateway.map(|it| Element {
-            set: GATEWAYS,
-            key: encode_node(NodeKey::of(name)).into(),
-            value: octets(it),
-        }));
+        let Some(gateway) = gateway.map(octets) else { continue };
+        all.extend([
+            element(GATEWAYS, &[&encode_node(NodeKey::of(name))], &gateway),
+            element(OVERLAYS, &[&gateway], &[]),
+            element(SENDER_OVERLAYS, &[&node.vxlan_mac, &[0; 2], &gateway], &[]),
+        ]);
+        all.extend(underlay.map(|it| element(NODE_PAIRS, &[&octets(it), &gateway], &[])));
     }
-    for canary in context.cluster.canary.iter().copied().filter(in_family) {
+    if let Some(canary) = inputs.canary {
         let endpoint = [&octets(canary)[..], &encode_port(PROBE_PORT)].concat();
         all.push(element(CANARY, &[&PROBE_PORT.to_be_bytes()], &endpoint));
     }
@@ -332,6 +374,12 @@ fn return_path_elements(
         let hop = encode_node(NodeKey::of(owner.unwrap_or(&context.cluster.me)));
         all.push(element(DEFAULT_HOPS, &[&key, &hop], &[]));
         all.extend(owner.map(|_| element(OWNERS, &[&key], &hop)));
+        if ip.is_forwarded() {
+            all.push(match owner.and_then(|owner| context.cluster.members.get(owner)) {
+                Some(owner) => element(OWNER_SENDERS, &[&key, &owner.vxlan_mac, &[0; 2]], &[]),
+                None => element(EXITS, &[&key], &[]),
+            });
+        }
         if layer2_owner(context, address, ip.pool) == Some(&context.cluster.me) {
             all.push(element(OWNED, &[&key], &[]));
         }
@@ -340,16 +388,6 @@ fn return_path_elements(
             let links = default_links.iter().copied().chain(own);
             all.push(element(EGRESS_IPS, &[&key], &[]));
             all.extend(links.map(|link| element(EGRESS_LINKS, &[&key, &link.to_ne_bytes()], &[])));
-        }
-        if let Uplink::Gateway { link, gateway } = select_uplink(context, address, ip.pool) {
-            all.push(element(UPLINKS, &[&key], &link.to_ne_bytes()));
-            let replace = |link: &u32| {
-                element(UPLINK_GATEWAYS, &[&key, &link.to_ne_bytes()], &octets(gateway))
-            };
-            all.extend(default_links.iter().map(replace));
-            if source_routed_interface(context, address, ip.pool).is_some() {
-                all.push(Element { set: SOURCE_GATEWAYS, ..replace(&link) });
-            }
         }
     }
     all

@@ -1,6 +1,7 @@
 //! Writes the table of one IP family.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::time::Instant;
@@ -13,13 +14,12 @@ use weft_nftables::managed::{ManagedTable, TRANSACTION_ELEMENTS};
 use weft_nftables::set::Element;
 use weft_nftables::table::TableId;
 use weft_proto::Family;
-use weft_proto::api::Reason;
 
 use super::builder::{RuleBuilder, RuleInputs};
-use super::reply_samples::DropDetector;
-use super::sets::{frontend_elements, set_specs};
+use super::rollback;
+use super::sets::{BLOCKED_FLOWS, decode_flow, frontend_elements, set_specs};
 use crate::plan::frontends::{BackendChange, Backends, Frontend};
-use crate::problem::Problem;
+use crate::relay_entries;
 use crate::stale_flows::StaleFlows;
 
 pub(crate) const TABLE: &str = tables::BALANCER;
@@ -33,7 +33,8 @@ pub(crate) struct TableWriter {
     /// The frontends in the kernel's sets. `None` after an error, and without a table.
     installed: Option<Frontends>,
     stale_flows: StaleFlows,
-    drops: DropDetector,
+    /// The forwarded addresses in the kernel's sets, each with its alias.
+    aliases: BTreeMap<IpAddr, IpAddr>,
 }
 
 impl TableWriter {
@@ -43,7 +44,7 @@ impl TableWriter {
         stale_flows: StaleFlows,
     ) -> Result<Self, NetlinkError> {
         let table = ManagedTable::adopt(TableId::ip(family, TABLE), set_specs(family))?;
-        Ok(Self { family, me, table, installed: None, stale_flows, drops: DropDetector::default() })
+        Ok(Self { family, me, table, installed: None, stale_flows, aliases: BTreeMap::new() })
     }
 
     /// If another program has changed the table, returns when the repair is due.
@@ -56,19 +57,40 @@ impl TableWriter {
         self.table.fd()
     }
 
-    /// Returns a problem if the host drops replies that this table copies.
-    pub(crate) fn check_replies(&mut self) -> Option<Problem> {
-        self.installed.as_ref()?;
-        self.drops.check(self.table.reader(), self.family).unwrap_or_else(|error| {
-            let why = format!("cannot read the sampled replies: {error}");
-            Some(Problem::new(Reason::LoadBalancerFailed, &why))
-        })
+    pub(crate) fn aliases(&self) -> &BTreeMap<IpAddr, IpAddr> {
+        &self.aliases
     }
 
-    /// Deletes the table, and returns whether it existed.
-    pub(crate) fn remove(&mut self) -> Result<bool, NetlinkError> {
+    /// Adds the chain that keeps the table for a rollback out of the way, if the rules relay connections.
+    pub(crate) fn add_rollback_signal(&mut self) -> Result<(), NetlinkError> {
+        if self.aliases.is_empty() {
+            return Ok(());
+        }
+        self.table.put_chains(vec![rollback::signal_chain(self.table.set_names(), self.family)])
+    }
+
+    /// Deletes the relay entries that the rules have found in the way of a connection to a local pod.
+    pub(crate) fn unblock_flows(&mut self) -> Result<(), NetlinkError> {
+        if self.aliases.is_empty() {
+            return Ok(());
+        }
+        let blocked = self.table.reader().read_elements(BLOCKED_FLOWS)?;
+        let tuples = blocked.iter().filter_map(|element| decode_flow(&element.key, self.family));
+        relay_entries::delete_by_tuple(tuples.collect())
+    }
+
+    /// Deletes the table, if it exists.
+    pub(crate) fn remove(&mut self) -> Result<(), NetlinkError> {
         self.installed = None;
-        self.table.remove()
+        if self.table.remove()? || !self.aliases.is_empty() {
+            self.set_aliases(BTreeMap::new());
+        }
+        Ok(())
+    }
+
+    fn set_aliases(&mut self, aliases: BTreeMap<IpAddr, IpAddr>) {
+        self.stale_flows.record_addresses(self.family, aliases.keys().copied().collect());
+        self.aliases = aliases;
     }
 
     /// Writes what has changed. After an error or damage, it rebuilds the table.
@@ -79,7 +101,8 @@ impl TableWriter {
         inputs: &RuleInputs,
     ) -> Result<(), NetlinkError> {
         let mut installed = self.installed.take().unwrap_or_default();
-        if self.table.needs_rebuild() {
+        let is_rebuild = self.table.needs_rebuild();
+        if is_rebuild {
             self.table.begin_rebuild()?;
             installed.clear();
         }
@@ -89,9 +112,11 @@ impl TableWriter {
         let prefix_lens = ranges.map(IpNet::prefix_len).collect();
         let (family, me) = (self.family, self.me);
         self.table.sync(shared, |names| {
-            RuleBuilder { names, family, me, lacks_dup: inputs.lacks_dup }
-                .chains(inputs, &prefix_lens)
+            RuleBuilder::new(names, family, me, inputs).chains(&prefix_lens)
         })?;
+        if is_rebuild || self.aliases != inputs.aliases {
+            self.set_aliases(inputs.aliases.clone());
+        }
         self.installed = Some(frontends);
         Ok(())
     }

@@ -33,6 +33,11 @@ impl VirtualIp<'_> {
         self.services.iter().map(|it| &it.service).chain(&self.egress)
     }
 
+    /// Returns true if the load balancer's own rules forward any packets of the address.
+    pub(crate) fn is_forwarded(&self) -> bool {
+        self.egress.is_some() || self.services.iter().any(|service| !service.is_always_proxied)
+    }
+
     /// Returns true if the packets from the address leave through the node that announces it.
     pub(crate) fn is_symmetric(&self, context: Context<'_>) -> bool {
         let applies_to_egress = self.egress.is_none() || self.pool.forwarding != Forwarding::Direct;

@@ -35,7 +35,7 @@ pub(crate) fn plan_path(
     })
 }
 
-/// Returns true if this node copies the address's packets in both directions whenever it announces it.
+/// Returns true if this node forwards the address's packets in both directions whenever it announces it.
 fn may_forward(context: Context<'_>, address: IpAddr, ip: &VirtualIp<'_>) -> bool {
     let can_announce =
         context.lan.interface(address, ip.pool).is_some() || context.settings.uses_bgp(ip.pool);

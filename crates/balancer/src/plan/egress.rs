@@ -299,13 +299,10 @@ fn check_address(
         return Err("belongs to another host");
     }
     let is_owner = context.history.owner(address) == Some(&context.cluster.me);
-    let owner_lacks_dup = match context.history.owner(address) {
-        Some(owner) => context.history.capabilities(owner).lacks_dup,
-        None => context.host.lacks_dup,
-    };
-    if has_pods && !is_owner && owner_lacks_dup && context.cluster.members.len() > 1 {
+    let owner = context.history.owner(address).filter(|_| !is_owner);
+    if has_pods && owner.is_some_and(|owner| context.history.capabilities(owner).lacks_dup) {
         return Err(
-            "is announced by a node whose kernel lacks nftables' dup, so replies cannot reach other nodes",
+            "is announced by a node that must be upgraded, because its version needs nftables' dup",
         );
     }
     if has_pods && !is_owner && context.host.strict_families.contains(&Family::of(address)) {

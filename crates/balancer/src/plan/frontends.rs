@@ -68,6 +68,8 @@ pub(crate) struct ServiceAddress {
     pub has_endpoints: bool,
     /// Whether the traffic policy is `Local`, and this node has no ready endpoint.
     pub prefers_other_node: bool,
+    /// Whether a setting leaves all connections to the service proxy.
+    pub is_always_proxied: bool,
     /// Why the service proxy forwards new connections, which then do not survive a failover.
     pub proxy_reason: Option<String>,
     /// Why some endpoints get no connections from this node, although they could with SNAT.
@@ -87,6 +89,7 @@ impl ServiceAddress {
             frontends,
             has_endpoints,
             prefers_other_node,
+            is_always_proxied,
             proxy_reason,
             exclusion_reason,
             is_symmetric,
@@ -99,6 +102,7 @@ impl ServiceAddress {
             frontends,
             has_endpoints,
             prefers_other_node,
+            is_always_proxied,
             proxy_reason,
             exclusion_reason,
             is_symmetric,
@@ -177,6 +181,7 @@ impl Planner<'_> {
             frontends: Vec::new(),
             has_endpoints: false,
             prefers_other_node: self.service.has_local_policy(),
+            is_always_proxied: unsupported.is_some(),
             proxy_reason: unsupported.map(str::to_owned),
             exclusion_reason: None,
             is_symmetric: self.is_symmetric(),
@@ -250,8 +255,7 @@ impl Planner<'_> {
         } else {
             plan.exclusion_reason = plan.exclusion_reason.take().or(obstacle);
         }
-        let never_forwards =
-            is_proxied && (self.context.host.lacks_dup || frontend.protocol == IPPROTO_SCTP);
+        let never_forwards = is_proxied && frontend.protocol == IPPROTO_SCTP;
         if is_blocked || !backends.ring.is_empty() && !never_forwards {
             plan.frontends.push((frontend, Rc::new(backends)));
         }
@@ -420,9 +424,6 @@ impl Planner<'_> {
             backends.serving.extend(all.addresses());
         } else {
             self.add_draining_nodes(&mut backends);
-        }
-        if self.context.host.lacks_dup {
-            backends.ring.retain(|node| *node == NodeKey::of(&self.context.cluster.me));
         }
         let usable = self.select_working(&forwardable.filter(may_have_flows)).usable();
         // Without a usable endpoint, the buckets only start the search for an open connection.

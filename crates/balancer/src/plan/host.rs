@@ -20,12 +20,12 @@ pub(crate) fn probe_address(family: Family) -> IpAddr {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct HostView {
-    /// Whether the kernel lacks the nftables `dup` expression.
-    pub lacks_dup: bool,
     /// The default routes of other software in all tables, with the one in use first.
     pub default_routes: Vec<DefaultRoute>,
     /// The families whose reverse path the host's firewall checks without regard to the packet mark.
     pub strict_families: BTreeSet<Family>,
+    /// The families whose reverse path it checks with the mark.
+    pub marked_families: BTreeSet<Family>,
     /// For each pod address, the clients to which the pod would reply through another interface.
     pub snat_clients: BTreeMap<IpAddr, BTreeSet<IpNet>>,
 }
@@ -47,8 +47,6 @@ pub(crate) struct DefaultRoute {
     pub links: Vec<u32>,
     /// `None` for a multipath route or a point-to-point link.
     pub gateway: Option<IpAddr>,
-    /// The source prefixes for which a routing rule selects this route's table.
-    pub sources: Vec<IpNet>,
 }
 
 impl HostView {

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use weft_layer2::Interface;
 use weft_proto::Family;
 
 use super::Context;
+use super::addresses::VirtualIp;
 use crate::capabilities::Capabilities;
 use crate::resources::Pool;
 
@@ -46,18 +46,6 @@ pub(crate) fn select_uplink(context: Context<'_>, address: IpAddr, pool: &Pool) 
     }
 }
 
-/// Returns the interface of an address's gateway, if a routing rule also sends the packets from the address there.
-pub(crate) fn source_routed_interface<'a>(
-    context: Context<'a>,
-    address: IpAddr,
-    pool: &Pool,
-) -> Option<&'a Interface> {
-    let Uplink::Gateway { link, .. } = select_uplink(context, address, pool) else { return None };
-    let routes = context.host.default_routes.iter().filter(|route| route.links == [link]);
-    routes.flat_map(|route| &route.sources).find(|source| source.contains(&address))?;
-    context.lan.report.interfaces.iter().find(|interface| interface.index == link)
-}
-
 pub(crate) fn own_capabilities(context: Context<'_>) -> Capabilities {
     let Context { host, config, cluster, .. } = context;
     let lacks_route = |family| {
@@ -65,9 +53,9 @@ pub(crate) fn own_capabilities(context: Context<'_>) -> Capabilities {
             && host.main_default_route(family).is_none()
     };
     Capabilities {
-        returns_replies: !host.lacks_dup && !config.direct_routing,
-        lacks_dup: host.lacks_dup,
-        supports_affinity: !host.lacks_dup,
+        returns_replies: !config.direct_routing,
+        lacks_dup: false,
+        supports_affinity: true,
         lacks_default_route: Family::ALL.map(lacks_route),
         checks_reverse_path: Family::ALL.map(|family| host.strict_families.contains(&family)),
     }
@@ -91,6 +79,16 @@ pub(crate) fn layer2_owner<'a>(
 ) -> Option<&'a str> {
     context.lan.interface(address, pool)?;
     context.history.owner(address)
+}
+
+/// Returns true if this node may forward the packets to an address without those from it.
+pub(crate) fn has_one_way_flows(context: Context<'_>, address: IpAddr, ip: &VirtualIp<'_>) -> bool {
+    if ip.egress.is_none() {
+        return ip.services.iter().any(|it| !it.is_always_proxied && !it.is_symmetric);
+    }
+    // Egress traffic leaves through the layer 2 owner, but a router may send the replies to any node.
+    let is_owner = layer2_owner(context, address, ip.pool) == Some(&context.cluster.me);
+    !ip.is_symmetric(context) || context.settings.uses_bgp(ip.pool) && !is_owner
 }
 
 /// Returns the layer 2 owner of an address, if this node may send through it.

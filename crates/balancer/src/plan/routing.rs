@@ -1,23 +1,28 @@
 //! The load balancer's routing tables. A packet mark selects a table, which has a default route.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_nftables::layout::signals::{EGRESS_ROUTE_MASK, FORWARDED_MARK};
 use weft_proto::Family;
 use weft_proto::names::FIRST_BALANCER_TABLE;
 
+use super::Context;
+use super::addresses::VirtualIps;
+use super::egress::EgressPlan;
+use super::return_path::{Uplink, select_uplink};
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RoutingPlan {
     pub routes: Vec<MarkRoute>,
-    /// The gateways that are in none of this node's subnets, each with its interface. `dup` needs a route to them.
-    pub unrouted_gateways: BTreeMap<IpAddr, u32>,
+    /// The mark that leads the packets from a virtual IP to a gateway on the address's own interface.
+    pub gateway_marks: BTreeMap<IpAddr, u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MarkRoute {
     pub family: Family,
-    /// 0 for the table of [`NextHop::Tunnel`]. Egress IPs have the other numbers.
+    /// 0 for the table of [`NextHop::Tunnel`]. Egress IPs count up from 1, and gateways down from 255.
     pub number: u8,
     pub next_hop: NextHop,
 }
@@ -33,6 +38,38 @@ pub(crate) enum NextHop {
 }
 
 impl RoutingPlan {
+    pub(crate) fn new(context: Context<'_>, all: &VirtualIps<'_>, egress: &EgressPlan) -> Self {
+        let forwarded = all.iter().filter(|(_, ip)| ip.is_forwarded());
+        let families =
+            BTreeSet::from_iter(forwarded.clone().map(|(address, _)| Family::of(*address)));
+        let mut plan = Self::default();
+        // The first routing rule makes every route lookup of the node slower, until it reboots.
+        let checked = families.intersection(&context.host.marked_families);
+        plan.routes.extend(checked.copied().map(MarkRoute::reverse_path));
+        plan.routes.extend(egress.rules.iter().filter_map(|rule| rule.route));
+        let mut by_gateway = BTreeMap::new();
+        for (&address, ip) in forwarded {
+            if let Uplink::Gateway { link, gateway } = select_uplink(context, address, ip.pool) {
+                let add_route = || plan.add_gateway_route(link, gateway);
+                let mark = *by_gateway.entry((link, gateway)).or_insert_with(add_route);
+                plan.gateway_marks.extend(mark.map(|mark| (address, mark)));
+            }
+        }
+        plan
+    }
+
+    /// Returns the new route's mark, or `None` if all tables are in use.
+    fn add_gateway_route(&mut self, link: u32, gateway: IpAddr) -> Option<u32> {
+        let family = Family::of(gateway);
+        let is_free = |number: &u8| {
+            !self.routes.iter().any(|route| (route.family, route.number) == (family, *number))
+        };
+        let number = (1..=u8::MAX).rfind(is_free)?;
+        let route = MarkRoute { family, number, next_hop: NextHop::Gateway { link, gateway } };
+        self.routes.push(route);
+        Some(route.mark())
+    }
+
     /// Returns the overlay addresses of the nodes that routes lead to.
     pub(crate) fn node_next_hops(&self) -> impl Iterator<Item = IpAddr> {
         self.routes.iter().filter_map(|route| match route.next_hop {
@@ -44,7 +81,7 @@ impl RoutingPlan {
 
 impl MarkRoute {
     /// Returns the route by which packets from other nodes pass reverse path checks.
-    pub(crate) fn reverse_path(family: Family) -> Self {
+    fn reverse_path(family: Family) -> Self {
         Self { family, number: 0, next_hop: NextHop::Tunnel }
     }
 

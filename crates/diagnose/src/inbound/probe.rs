@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use nix::libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpSocket;
+use weft_dataplane::aliases::relayed_address;
 use weft_netlink::conntrack::uapi::IPS_SEEN_REPLY;
 use weft_netlink::conntrack::{self, Tuple};
 use weft_netlink::packet_socket::PacketSocket;
@@ -237,7 +238,8 @@ pub(crate) async fn read_deliveries(
             let tuple = Tuple::new(IPPROTO_TCP, (from, port).into(), to);
             let entry = conntrack::get(&mut socket, tuple).ok()??;
             let (endpoint, has_reply) = (entry.reply.source, entry.status & IPS_SEEN_REPLY != 0);
-            (endpoint != to).then_some((port, Delivery { endpoint, has_reply }))
+            let is_delivered = endpoint != to && relayed_address(&entry).is_none();
+            is_delivered.then_some((port, Delivery { endpoint, has_reply }))
         };
         io::Result::Ok(ports.into_iter().take(CONNECTIONS).filter_map(find).collect())
     };

@@ -4,6 +4,7 @@
 
 use crate::uapi::nfnl_msg_type;
 
+pub const IPS_EXPECTED: u32 = 1;
 pub const IPS_SEEN_REPLY: u32 = 1 << 1;
 pub const IPS_ASSURED: u32 = 1 << 2;
 pub const IPS_CONFIRMED: u32 = 1 << 3;

@@ -53,10 +53,21 @@ impl Rule {
         self.load_directed_ct(key, false, reg)
     }
 
+    /// Loads the connection's destination address after DNAT into `reg`.
+    pub fn load_reply_saddr(self, family: Family, reg: u32) -> Self {
+        let key = if family.is_ipv6() { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP };
+        self.load_directed_ct(key, true, reg)
+    }
+
+    /// Loads the connection's source address after SNAT into `reg`.
+    pub fn load_reply_daddr(self, family: Family, reg: u32) -> Self {
+        let key = if family.is_ipv6() { NFT_CT_DST_IP6 } else { NFT_CT_DST_IP };
+        self.load_directed_ct(key, true, reg)
+    }
+
     /// Matches a connection whose source address after SNAT is `address`.
     pub fn was_snat_to(self, address: IpAddr) -> Self {
-        let key = if address.is_ipv6() { NFT_CT_DST_IP6 } else { NFT_CT_DST_IP };
-        self.load_directed_ct(key, true, REG).equals(REG, &octets(address))
+        self.load_reply_daddr(Family::of(address), REG).equals(REG, &octets(address))
     }
 
     /// Loads the connection's destination port before DNAT into `reg`.
@@ -115,11 +126,6 @@ impl Rule {
     /// Matches a connection that has any of these `IPS_*` status bits.
     pub fn has_ct_status(self, bits: u32) -> Self {
         self.load_ct(NFT_CT_STATUS).mask(REG, &bits.to_ne_bytes()).differs(REG, &[0; 4])
-    }
-
-    /// Matches the original direction of a connection without NAT.
-    pub fn plain_original_direction(self) -> Self {
-        self.without_nat().in_direction(false)
     }
 
     /// Matches a confirmed conntrack entry that expires in `min` or later.

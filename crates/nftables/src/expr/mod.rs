@@ -145,11 +145,20 @@ impl Rule {
     /// Matches the IP version by the packet's first byte, which is cheaper than [`Self::family`].
     /// But `nft` needs [`Self::family`] to decode the addresses in a rule.
     pub fn ip_version(self, family: Family) -> Self {
+        self.compare_ip_version(NFT_CMP_EQ, family)
+    }
+
+    /// The opposite of [`Self::ip_version`].
+    pub fn not_ip_version(self, family: Family) -> Self {
+        self.compare_ip_version(NFT_CMP_NEQ, family)
+    }
+
+    fn compare_ip_version(self, op: u32, family: Family) -> Self {
         let version = match family {
             Family::V4 => 0x40,
             Family::V6 => 0x60,
         };
-        self.load_network(0, 4).mask(REG, &[0xf0, 0, 0, 0]).equals(REG, &[version, 0, 0, 0])
+        self.load_network(0, 4).mask(REG, &[0xf0, 0, 0, 0]).compare(REG, op, &[version, 0, 0, 0])
     }
 
     pub fn l4proto(self, proto: u8) -> Self {
@@ -241,6 +250,16 @@ impl Rule {
         self.load_address(source, Family::of_net(&net), REG).compare_prefix(op, net)
     }
 
+    /// Matches if the address in [`REG`] is in `net`. Overwrites the register.
+    pub fn is_within(self, net: IpNet) -> Self {
+        self.compare_prefix(NFT_CMP_EQ, net)
+    }
+
+    /// The opposite of [`Self::is_within`].
+    pub fn is_outside(self, net: IpNet) -> Self {
+        self.compare_prefix(NFT_CMP_NEQ, net)
+    }
+
     fn compare_prefix(self, op: u32, net: IpNet) -> Self {
         let (network, mask) = (octets(net.network()), octets(net.netmask()));
         let host = usize::from(net.prefix_len()) == network.len() * 8;
@@ -250,13 +269,8 @@ impl Rule {
 
     /// Loads the source address, or else the destination address, into `reg`.
     pub fn load_address(self, source: bool, family: Family, reg: u32) -> Self {
-        let (offset, len) = match (family, source) {
-            (Family::V4, true) => (12, 4),
-            (Family::V4, false) => (16, 4),
-            (Family::V6, true) => (8, 16),
-            (Family::V6, false) => (24, 16),
-        };
-        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, len, reg)
+        let offset = if source { source_offset(family) } else { destination_offset(family) };
+        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, family.address_len() as u32, reg)
     }
 
     /// Loads the first and the last address of the source's CIDR of this length, starting at `reg`.
@@ -482,6 +496,11 @@ impl Rule {
         self.ct_state(CT_STATE_INVALID)
     }
 
+    /// Matches `ct state untracked`.
+    pub fn untracked(self) -> Self {
+        self.ct_state(CT_STATE_UNTRACKED)
+    }
+
     /// Matches `ct state new`: conntrack treats the packet as the start of a connection.
     pub fn ct_new(self) -> Self {
         self.ct_state(CT_STATE_NEW)
@@ -579,6 +598,11 @@ impl Rule {
             .equals(REG, &[0, TCPHDR_SYN, 0, 0])
     }
 
+    /// Matches TCP flags without SYN. Does not check that the protocol is TCP.
+    pub fn lacks_syn_flag(self) -> Self {
+        self.load_transport(12, 4).mask(REG, &[0, TCPHDR_SYN, 0, 0]).equals(REG, &[0; 4])
+    }
+
     /// Clamps the TCP MSS option to what the route allows. The rule must also match the protocol.
     pub fn clamp_mss(self) -> Self {
         self.expr("rt", |w| {
@@ -604,6 +628,15 @@ impl Rule {
             w.attr_be32(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT);
         })
     }
+}
+
+/// Returns the offset of the source address in the IP header.
+fn source_offset(family: Family) -> u32 {
+    if family.is_ipv6() { 8 } else { 12 }
+}
+
+fn destination_offset(family: Family) -> u32 {
+    source_offset(family) + family.address_len() as u32
 }
 
 /// Writes the attributes of a `limit` expression.

@@ -26,9 +26,11 @@ impl Rule {
             .compare(REG, NFT_CMP_LTE, &octets(last))
     }
 
-    /// Like [`Self::duplicate_via`], with a fixed next hop.
+    /// Sends an untracked copy of the packet along the route to `next_hop`. The kernel decrements the
+    /// TTL without checking it, and sets IPv4's DF flag.
     pub fn duplicate_to(self, next_hop: IpAddr) -> Self {
-        self.load_immediate(REG, &octets(next_hop)).duplicate_via(REG)
+        self.load_immediate(REG, &octets(next_hop))
+            .expr("dup", |w| w.attr_be32(NFTA_DUP_SREG_ADDR, REG))
     }
 
     /// Loads the next hop of the packet's route into [`REG`].
@@ -51,10 +53,5 @@ impl Rule {
             w.attr_be32(NFTA_PAYLOAD_LEN, 1);
             w.attr_be32(NFTA_PAYLOAD_SREG, REG);
         })
-    }
-
-    /// Overwrites the IPv6 source with [`REG`], and updates the transport header's checksum.
-    pub fn store_ipv6_source(self) -> Self {
-        self.store_payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16)
     }
 }

@@ -46,10 +46,32 @@ impl Rule {
 
     /// Applies DNAT to this address, and keeps the port.
     pub fn dnat_to(self, address: IpAddr) -> Self {
-        self.load_immediate(REG, &octets(address)).expr("nat", |w| {
-            w.attr_be32(NFTA_NAT_TYPE, NFT_NAT_DNAT);
-            w.attr_be32(NFTA_NAT_FAMILY, Family::of(address).af_number().into());
+        self.load_immediate(REG, &octets(address)).dnat_to_loaded(Family::of(address))
+    }
+
+    /// Applies DNAT to the address in [`REG`], and keeps the port.
+    pub fn dnat_to_loaded(self, family: Family) -> Self {
+        self.nat_to_loaded(NFT_NAT_DNAT, family, None)
+    }
+
+    /// Applies SNAT to the address in [`REG`]. The port changes only if it is taken.
+    pub fn snat_to_loaded(self, family: Family) -> Self {
+        self.nat_to_loaded(NFT_NAT_SNAT, family, None)
+    }
+
+    /// Like [`Self::snat_to_loaded`], but the packet is dropped if its port is taken. The rule must also
+    /// match the protocol.
+    pub fn snat_to_loaded_with_same_port(self, family: Family) -> Self {
+        let port = REG + 4;
+        self.load_transport_field(0, 2, port).nat_to_loaded(NFT_NAT_SNAT, family, Some(port))
+    }
+
+    fn nat_to_loaded(self, kind: u32, family: Family, port: Option<u32>) -> Self {
+        self.expr("nat", |w| {
+            w.attr_be32(NFTA_NAT_TYPE, kind);
+            w.attr_be32(NFTA_NAT_FAMILY, family.af_number().into());
             w.attr_be32(NFTA_NAT_REG_ADDR_MIN, REG);
+            port.into_iter().for_each(|reg| w.attr_be32(NFTA_NAT_REG_PROTO_MIN, reg));
         })
     }
 
@@ -62,12 +84,20 @@ impl Rule {
 
     /// Applies SNAT to this address, with a random port or ICMP identifier in `first..=last`.
     pub fn snat_to_ports(self, address: IpAddr, first: u16, last: u16) -> Self {
-        self.load_immediate(REG, &octets(address))
-            .load_immediate(REG + 4, &first.to_be_bytes())
+        self.load_immediate(REG, &octets(address)).snat_to_loaded_with_ports(
+            Family::of(address),
+            first,
+            last,
+        )
+    }
+
+    /// Like [`Self::snat_to_ports`], for the address in [`REG`].
+    pub fn snat_to_loaded_with_ports(self, family: Family, first: u16, last: u16) -> Self {
+        self.load_immediate(REG + 4, &first.to_be_bytes())
             .load_immediate(REG + 8, &last.to_be_bytes())
             .expr("nat", |w| {
                 w.attr_be32(NFTA_NAT_TYPE, NFT_NAT_SNAT);
-                w.attr_be32(NFTA_NAT_FAMILY, Family::of(address).af_number().into());
+                w.attr_be32(NFTA_NAT_FAMILY, family.af_number().into());
                 w.attr_be32(NFTA_NAT_REG_ADDR_MIN, REG);
                 w.attr_be32(NFTA_NAT_REG_PROTO_MIN, REG + 4);
                 w.attr_be32(NFTA_NAT_REG_PROTO_MAX, REG + 8);

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use weft_netlink::codec::octets;
 use weft_netlink::uapi::*;
+use weft_proto::Family;
 
 use super::{REG, Rule};
 
@@ -15,38 +15,39 @@ impl Rule {
     /// Replaces the source address and port. The rule must also match the family, and `protocol`,
     /// which is TCP or UDP.
     pub fn rewrite_source(self, protocol: u8, source: SocketAddr) -> Self {
-        self.rewrite_endpoint(protocol, source, if source.is_ipv4() { 12 } else { 8 }, 0)
+        self.load_fixed_address(source.ip()).store_source(Family::of(source.ip())).rewrite_port(
+            protocol,
+            source.port(),
+            0,
+        )
     }
 
     /// Like [`Self::rewrite_source`], for the destination.
     pub fn rewrite_destination(self, protocol: u8, destination: SocketAddr) -> Self {
-        self.rewrite_endpoint(protocol, destination, if destination.is_ipv4() { 16 } else { 24 }, 2)
+        self.load_fixed_address(destination.ip())
+            .store_destination(Family::of(destination.ip()))
+            .rewrite_port(protocol, destination.port(), 2)
     }
 
-    fn rewrite_endpoint(
-        self,
-        protocol: u8,
-        endpoint: SocketAddr,
-        address_offset: u32,
-        port_offset: u32,
-    ) -> Self {
-        let address = octets(endpoint.ip());
+    fn rewrite_port(self, protocol: u8, port: u16, offset: u32) -> Self {
         let checksum_offset =
             if protocol == IPPROTO_TCP { TCP_CHECKSUM_OFFSET } else { UDP_CHECKSUM_OFFSET };
-        self.load_immediate(REG, &address)
-            .expr("payload", |w| {
-                w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
-                w.attr_be32(NFTA_PAYLOAD_OFFSET, address_offset);
-                w.attr_be32(NFTA_PAYLOAD_LEN, address.len() as u32);
-                w.attr_be32(NFTA_PAYLOAD_SREG, REG);
-                if endpoint.is_ipv4() {
-                    w.attr_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
-                    w.attr_be32(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET);
-                }
-                w.attr_be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
-            })
-            .load_immediate(REG, &endpoint.port().to_be_bytes())
-            .write_transport_word(port_offset, checksum_offset)
+        self.load_immediate(REG, &port.to_be_bytes()).write_transport_word(offset, checksum_offset)
+    }
+
+    /// Writes [`REG`] into the IP header, and updates the checksums that cover it.
+    pub(super) fn store_address(self, offset: u32, family: Family) -> Self {
+        self.expr("payload", |w| {
+            w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
+            w.attr_be32(NFTA_PAYLOAD_OFFSET, offset);
+            w.attr_be32(NFTA_PAYLOAD_LEN, family.address_len() as u32);
+            w.attr_be32(NFTA_PAYLOAD_SREG, REG);
+            if family == Family::V4 {
+                w.attr_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+                w.attr_be32(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET);
+            }
+            w.attr_be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
+        })
     }
 
     /// Writes the first two bytes of [`REG`] into the TCP header, and updates the checksum.

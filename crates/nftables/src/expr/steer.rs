@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use weft_proto::Family;
 
-use super::{REG, Rule};
+use super::{REG, Rule, destination_offset, source_offset};
 use weft_netlink::codec::octets;
 use weft_netlink::uapi::*;
 
@@ -54,47 +54,49 @@ impl Rule {
         })
     }
 
-    /// Sends an untracked copy of the packet along the route to the address in `reg`. The kernel
-    /// decrements the TTL without checking it, and sets IPv4's DF flag.
-    pub fn duplicate_via(self, reg: u32) -> Self {
-        self.expr("dup", |w| w.attr_be32(NFTA_DUP_SREG_ADDR, reg))
-    }
-
-    /// Like [`Self::duplicate_via`], through the interface whose index is in the register `device`.
-    pub fn duplicate_through(self, reg: u32, device: u32) -> Self {
-        self.expr("dup", |w| {
-            w.attr_be32(NFTA_DUP_SREG_ADDR, reg);
-            w.attr_be32(NFTA_DUP_SREG_DEV, device);
-        })
-    }
-
-    /// Matches a packet whose TTL or hop limit does not allow another hop.
-    pub fn ttl_expires(self, family: Family) -> Self {
-        self.load_network(if family.is_ipv6() { 7 } else { 8 }, 1).compare(REG, NFT_CMP_LTE, &[1])
-    }
-
-    /// Matches an IPv4 packet that is longer than `mtu` and lacks the DF flag.
-    pub fn needs_fragmentation(self, mtu: u16) -> Self {
-        self.load_network(6, 2)
-            .mask(REG, &IP_DF.to_be_bytes())
-            .equals(REG, &[0; 2])
-            .load_network(2, 2)
-            .compare(REG, NFT_CMP_GTE, &mtu.saturating_add(1).to_be_bytes())
-    }
-
-    /// Overwrites the destination with [`REG`]. Does not update the transport header's checksum.
+    /// Overwrites the destination with [`REG`], and updates the checksums.
     pub fn store_destination(self, family: Family) -> Self {
-        let (offset, len) = if family.is_ipv6() { (24, 16) } else { (16, 4) };
+        self.store_address(destination_offset(family), family)
+    }
+
+    /// Overwrites the source with [`REG`], and updates the checksums.
+    pub fn store_source(self, family: Family) -> Self {
+        self.store_address(source_offset(family), family)
+    }
+
+    /// Like [`Self::store_destination`], for an address that leaves all checksums valid.
+    pub fn store_neutral_destination(self, family: Family) -> Self {
+        self.store_neutral(destination_offset(family), family)
+    }
+
+    /// Like [`Self::store_source`], for an address that leaves all checksums valid.
+    pub fn store_neutral_source(self, family: Family) -> Self {
+        self.store_neutral(source_offset(family), family)
+    }
+
+    /// Overwrites an address that an ICMP error quotes with [`REG`], and updates the ICMP checksum.
+    /// `offset` counts from the start of the ICMP header.
+    pub fn store_quoted_address(self, offset: u32, family: Family) -> Self {
+        self.store_payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, family.address_len() as u32)
+    }
+
+    fn store_neutral(self, offset: u32, family: Family) -> Self {
         self.expr("payload", |w| {
             w.attr_be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
             w.attr_be32(NFTA_PAYLOAD_OFFSET, offset);
-            w.attr_be32(NFTA_PAYLOAD_LEN, len);
+            w.attr_be32(NFTA_PAYLOAD_LEN, family.address_len() as u32);
             w.attr_be32(NFTA_PAYLOAD_SREG, REG);
-            if family == Family::V4 {
-                w.attr_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
-                w.attr_be32(NFTA_PAYLOAD_CSUM_OFFSET, 10);
-            }
         })
+    }
+
+    /// Sets the packet's mark to the value in [`REG`].
+    pub fn store_mark(self) -> Self {
+        self.store_meta(NFT_META_MARK)
+    }
+
+    /// Matches a packet that this host has generated.
+    pub fn lacks_input_interface(self) -> Self {
+        self.meta(NFT_META_IIF, REG).equals(REG, &[0; 4])
     }
 
     /// Loads a fixed address into [`REG`].
@@ -112,11 +114,6 @@ impl Rule {
         self.payload(NFT_PAYLOAD_LL_HEADER, 0, 6, reg)
     }
 
-    /// Loads the index of the output interface into `reg`.
-    pub fn load_oif_index(self, reg: u32) -> Self {
-        self.meta(NFT_META_OIF, reg)
-    }
-
     /// Loads the index of the interface of the route to the destination into `reg`.
     pub fn load_route_oif_index(self, reg: u32) -> Self {
         self.expr("fib", |w| {
@@ -124,11 +121,6 @@ impl Rule {
             w.attr_be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIF);
             w.attr_be32(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
         })
-    }
-
-    /// Matches `fib daddr oif != 0`: the destination has a route through an interface.
-    pub fn has_route(self) -> Self {
-        self.load_route_oif_index(REG).differs(REG, &[0; 4])
     }
 
     /// Drops the packet and replies with ICMP "port unreachable".

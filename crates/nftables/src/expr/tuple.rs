@@ -6,6 +6,9 @@ use super::{REG, Rule};
 use crate::layout::signals::SOURCE_PORT_TAG;
 use weft_netlink::uapi::*;
 
+const TCP_FLAGS_OFFSET: u32 = 13;
+const TCP_WINDOW_OFFSET: u32 = 14;
+const TCP_URGENT_POINTER_OFFSET: u32 = 18;
 const PRIORITY_TAG: [u8; 2] = SOURCE_PORT_TAG.to_be_bytes();
 
 /// Returns the `SO_PRIORITY` that makes [`Rule::tcp_source_port_from_priority`] write `port`.
@@ -49,19 +52,39 @@ impl Rule {
 
     /// Replaces the flags of a TCP packet with RST.
     pub fn set_tcp_rst(self) -> Self {
-        const FLAGS: u32 = 13;
-        const WINDOW: u32 = 14;
-        // The kernel updates the checksum in aligned 16-bit words, but Linux 7.3 rejects a write to
-        // the word with the flags, which also holds the data offset. So the rule writes RST into
-        // the window, which a reset does not use, and then swaps that byte with the flags. Both
-        // bytes are at odd offsets, so the swap does not change the checksum.
+        // A reset does not use the window.
+        self.l4proto(IPPROTO_TCP).replace_tcp_flags(TCPHDR_RST, TCP_WINDOW_OFFSET)
+    }
+
+    /// Makes a SYN or a SYN-ACK look like an ACK, and saves its flags in the urgent pointer. The rule
+    /// must also match the protocol.
+    pub fn hide_syn(self) -> Self {
+        self.replace_tcp_flags(TCPHDR_ACK, TCP_URGENT_POINTER_OFFSET)
+    }
+
+    /// Undoes [`Self::hide_syn`].
+    pub fn restore_syn(self) -> Self {
         self.l4proto(IPPROTO_TCP)
-            .load_immediate(REG, &[0, TCPHDR_RST])
-            .write_tcp_word(WINDOW)
-            .load_transport(FLAGS, 1)
-            .write_byte_without_checksum(WINDOW + 1)
-            .load_immediate(REG, &[TCPHDR_RST])
-            .write_byte_without_checksum(FLAGS)
+            .load_transport(TCP_URGENT_POINTER_OFFSET + 1, 1)
+            .write_byte_without_checksum(TCP_FLAGS_OFFSET)
+            .load_immediate(REG, &[TCPHDR_ACK])
+            .write_byte_without_checksum(TCP_URGENT_POINTER_OFFSET + 1)
+            .load_immediate(REG, &[0, 0])
+            .write_tcp_word(TCP_URGENT_POINTER_OFFSET)
+    }
+
+    /// Sets the TCP flags, and moves the old ones into the 16-bit field at the offset `spare`.
+    fn replace_tcp_flags(self, flags: u8, spare: u32) -> Self {
+        // The kernel updates the checksum in aligned 16-bit words, but Linux 7.3 rejects a write to
+        // the word with the flags, which also holds the data offset. So the rule writes the new flags
+        // into the spare field, and then swaps that byte with the old flags. Both bytes are at odd
+        // offsets, so the swap does not change the checksum.
+        self.load_immediate(REG, &[0, flags])
+            .write_tcp_word(spare)
+            .load_transport(TCP_FLAGS_OFFSET, 1)
+            .write_byte_without_checksum(spare + 1)
+            .load_immediate(REG, &[flags])
+            .write_byte_without_checksum(TCP_FLAGS_OFFSET)
     }
 
     /// Matches TCP packets that have a [`source_port_priority`], and gives them that source port.

@@ -21,7 +21,7 @@ signals! {
     FORWARDED_MARK: u32 = 0x48;
     /// Packet mark of the DNS queries that the resolver forwards, in a container's network namespace.
     RESOLVER_MARK: u32 = 0x28;
-    /// The bits of a packet mark that select the routing table of an egress IP.
+    /// The bits of a packet mark that select the routing table of an egress IP, or of a pool's gateway.
     EGRESS_ROUTE_MASK: u32 = 0xff00_0000;
     /// The packet mark that requests masquerading. It is kube-proxy's default, which other software
     /// avoids.
@@ -78,6 +78,11 @@ signals! {
     /// pod's EgressIP does not cover its destination. A pod cannot set it, because its veth resets the
     /// priority.
     NO_EGRESS_IP_PRIORITY: u32 = 6785 << 16;
+    /// The tc priority of a SYN that the load balancer has made look like an ACK, until it has passed
+    /// conntrack.
+    HIDDEN_SYN_PRIORITY: u32 = 6786 << 16;
+    /// The tc priority with which a stopped agent's rules show that no earlier version has replaced them.
+    KNOWS_ALIASES_PRIORITY: u32 = 6787 << 16;
     /// The bit that distinguishes the service proxy's targets from other tc priorities.
     TARGET_FLAG: u32 = 1 << 31;
     /// The bits of a tc priority that can hold the number of a LoadBalancer IP's backend node.

@@ -79,15 +79,19 @@ stages! {
     MulticastLate: MULTICAST, "late", Filter, PRE_ROUTING, RAW - 90;
     /// Runs before DNAT.
     LoopbackGuard: SERVICES, "loopback-guard", Filter, PRE_ROUTING, RAW;
+    /// Exists only while the agent is stopped, and precedes the next stage.
+    RollbackSignal: BALANCER, "rollback-signal", Filter, PRE_ROUTING, CONNTRACK - 3;
+    /// Exists only in the table that a stopped agent leaves for a rollback. Runs before conntrack.
+    RollbackBypass: BALANCER, "rollback-bypass", Filter, PRE_ROUTING, CONNTRACK - 2;
+    /// Runs directly before conntrack, so that the host's `raw` rules see the real TCP flags.
+    BalancerOneWay: BALANCER, "one-way", Filter, PRE_ROUTING, CONNTRACK - 1;
     /// Runs directly after conntrack.
     TakeoverPrerouting: TAKEOVER, "prerouting", Filter, PRE_ROUTING, CONNTRACK + 1;
-    /// Runs before a host's `ct state invalid drop`. A node that only forwards a connection has no conntrack
-    /// entry for it, so its SYN-ACK, FIN and RST count as invalid there.
-    BalancerInvalid: BALANCER, "invalid-state", Filter, PRE_ROUTING, CONNTRACK + 2;
-    /// Runs after conntrack, and before the load balancer and all DNAT.
+    /// Runs after conntrack, and before a host's `ct state invalid drop`. After a failover, a node has no
+    /// conntrack entries, so a FIN or a RST counts as invalid there.
+    BalancerInbound: BALANCER, "prerouting", Filter, PRE_ROUTING, CONNTRACK + 2;
+    /// Runs after conntrack, and before all DNAT.
     NodeFirewall: FIREWALL, "prerouting", Filter, PRE_ROUTING, CONNTRACK + 10;
-    /// Runs after conntrack and before DNAT.
-    BalancerInbound: BALANCER, "prerouting", Filter, PRE_ROUTING, MANGLE;
     /// Runs after conntrack and before DNAT, where a packet has the addresses that the pod wrote.
     ResetRewrite: RESET, "rewrite", Filter, PRE_ROUTING, MANGLE;
     /// Runs before the DNAT of kube-proxy and of the service proxy.
@@ -104,6 +108,8 @@ stages! {
     BalancerPreroutingUnserved: BALANCER, "prerouting-unserved", Nat, PRE_ROUTING, 1;
     /// Runs directly after all DNAT chains, whatever their priorities.
     ServicePreroutingTranslated: SERVICES, "prerouting-translated", Filter, PRE_ROUTING, DNAT + 1;
+    /// Exists only in the table for a rollback. Sees the aliases before the next stage replaces them.
+    RollbackRecord: BALANCER, "rollback-record", Filter, PRE_ROUTING, 499;
     /// Runs after the reverse path checks and the marks of other software, and before routing.
     BalancerRouting: BALANCER, "routing", Filter, PRE_ROUTING, 500;
     /// Sees the addresses and the mark by which a packet is routed.
@@ -120,8 +126,6 @@ stages! {
 
     /// Sees routed packets before any rule can drop them.
     TapForwarding: TAP, "forwarding", Filter, FORWARD, -1000;
-    /// Samples the replies to the load balancer's clients before the host's rules can drop them.
-    BalancerSampling: BALANCER, "sampling", Filter, FORWARD, RAW;
     /// Runs before the rules that select flows for the fast path.
     DnsForward: DNS, "forward", Filter, FORWARD, -160;
     /// The data plane's filter.
@@ -162,7 +166,7 @@ stages! {
     /// Network policy for the copies of a multicast datagram.
     PolicyMulticast: POLICY, "multicast", Filter, LOCAL_OUT, FILTER;
     /// Runs after host firewalls, which must see the real destination.
-    BalancerLocalReplies: BALANCER, "local-replies", Route, LOCAL_OUT, 500;
+    BalancerOutput: BALANCER, "output", Route, LOCAL_OUT, 500;
 
     /// Runs after network policy, and before SNAT.
     FlowsPostrouting: FLOWS, "postrouting", Filter, POST_ROUTING, SNAT - 20;
@@ -180,7 +184,7 @@ stages! {
     Masquerade: NFT_TABLE, "postrouting", Nat, POST_ROUTING, SNAT + 1;
     /// Sees the source address with which a packet leaves.
     RouterGuard: NFT_TABLE, "router-guard", Filter, POST_ROUTING, SNAT + 2;
-    /// Sees the virtual IP as the source of a reply, and keeps the reply from the fast path.
+    /// Runs after all NAT, and before the fast path selects new connections.
     BalancerLeaving: BALANCER, "leaving", Filter, POST_ROUTING, SNAT + 3;
     /// Runs late, to see SNAT and the marks of other software.
     FirstPackets: NFT_TABLE, "first-packets", Filter, POST_ROUTING, 250;

@@ -299,7 +299,7 @@ pub(crate) fn install_forward_counters(node: &Node) -> Result {
 }
 
 /// Returns the counter of [`install_forward_counters`] for the family of `address`.
-fn forwarded_packets(node: &Node, address: IpAddr) -> Result<u64> {
+pub(crate) fn forwarded_packets(node: &Node, address: IpAddr) -> Result<u64> {
     let family = if address.is_ipv6() { "ip6" } else { "ip" };
     let listed: serde_json::Value = serde_json::from_str(
         &node.exec(&["nft", "-j", "list", "counter", family, "proxy", "seen"])?,

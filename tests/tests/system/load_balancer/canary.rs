@@ -50,7 +50,7 @@ fn a_rule_on_either_node_is_named_and_no_probe_reaches_the_lan() -> Result {
     check_rule_is_named(
         &lab,
         1,
-        "output",
+        "forward",
         "oifname eth0 ip saddr 172.31.117.200 drop",
         "drops its reply",
     )?;
@@ -77,8 +77,8 @@ fn an_egress_ip_is_checked_too() -> Result {
     check_rule_is_named(
         &lab,
         1,
-        "output",
-        "oifname weft-vx ip saddr != 10.32.0.0/12 drop",
-        "drops it",
+        "forward",
+        "iifname weft-vx oifname eth0 ip saddr != 10.32.0.0/12 drop",
+        "drops its reply",
     )
 }

@@ -35,12 +35,10 @@ pub(crate) enum Environment {
     DockerBridge,
     /// The router drops all ICMP errors.
     FilteredIcmp,
-    /// The kernel lacks nftables' `dup`, as in Talos.
-    NoDup,
 }
 
 impl Environment {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Plain,
         Self::StatefulHypervisor,
         Self::Firewalld,
@@ -49,13 +47,7 @@ impl Environment {
         Self::TwoNics,
         Self::DockerBridge,
         Self::FilteredIcmp,
-        Self::NoDup,
     ];
-
-    /// Returns the agents' environment variable for this environment.
-    pub(crate) fn variable(self) -> Option<(&'static str, &'static str)> {
-        (self == Self::NoDup).then_some(("WEFT_TEST_WITHOUT_DUP", "1"))
-    }
 }
 
 /// The router, the clients and the firewalls around a cluster.
@@ -126,7 +118,7 @@ impl Surroundings {
                 Environment::StrictReversePath => check_reverse_path(node)?,
                 Environment::TwoNics => self.add_second_nic(cluster, number)?,
                 Environment::DockerBridge => self.add_container(node)?,
-                Environment::Plain | Environment::FilteredIcmp | Environment::NoDup => {}
+                Environment::Plain | Environment::FilteredIcmp => {}
             }
         }
         Ok(())

@@ -43,7 +43,8 @@ fn every_client_is_served_and_outside_clients_keep_their_address() -> Result {
         ensure!(!lab.node(1).exec(&["ip", "addr"])?.contains(&to.ip().to_string()));
     }
     wait_healthy(lab.cluster.nodes())?;
-    ensure!(lab.node(1).exec(&["nft", "list ruleset"])?.contains("dup to"));
+    let ruleset = lab.node(1).exec(&["nft", "list ruleset"])?;
+    ensure!(ruleset.contains("chain reroute") && !ruleset.contains("dup to"));
     ensure!(
         lab.api()?.events()?.iter().any(|it| it.reason == "IPAllocated" && it.regarding.1 == "web")
     );

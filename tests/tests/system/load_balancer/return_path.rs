@@ -24,7 +24,7 @@ use crate::detours::{drop_between, wait_detour};
 use crate::diagnose::wait_for_output;
 use crate::service_proxy::lab::{DualIp, OUTSIDE_IP, connect, request, wait_error, wait_servers};
 
-fn echo_addresses(ip: DualIp) -> Result<[SocketAddr; 2]> {
+pub(super) fn echo_addresses(ip: DualIp) -> Result<[SocketAddr; 2]> {
     Ok([(ip.ip(Family::V4)?, ECHO_PORT).into(), (ip.ip(Family::V6)?, ECHO_PORT).into()])
 }
 
@@ -139,7 +139,7 @@ fn an_explicit_choice_of_forwarding_keeps_its_meaning() -> Result {
 
 /// Sends datagrams of several sizes to `to`, which leads to the `server`'s spare port, and back. Like
 /// many appliances, both ends set no DF flag and ignore ICMP "fragmentation needed".
-fn exchange_datagrams(client: &Netns, server: &Netns, to: (IpAddr, u16)) -> Result {
+pub(super) fn exchange_datagrams(client: &Netns, server: &Netns, to: (IpAddr, u16)) -> Result {
     let bind = |netns: &Netns, port| -> Result<_> {
         netns.exec(&["sysctl", "-w", "net.ipv4.ip_no_pmtu_disc=2"])?;
         let socket = netns.run(|| UdpSocket::bind((Family::of(to.0).unspecified(), port)))??;
@@ -377,6 +377,38 @@ fn a_reverse_path_check_that_ignores_marks_excludes_one_node_and_on_most_causes_
     wait_served(&lab.outside(), "abc", OUTSIDE_IP)
 }
 
+#[test]
+fn with_an_ip_block_nodes_that_cannot_forward_use_only_the_owners_pods() -> Result {
+    let lab = Lab::start(&[])?;
+    for node in lab.cluster.nodes() {
+        let rule = "meta l4proto { tcp, udp } fib saddr . iif oif missing drop";
+        add_rule(&node.netns(), "prerouting priority 10", rule)?;
+    }
+    lab.create_service()?;
+    for to in both_families(VIP)? {
+        lab.wait_address(&ALL_NODES, to.ip(), |status| {
+            status.owner.is_some() && status.describe_forwarding().contains("reverse path check")
+        })?;
+        wait_ping(&lab.outside(), &to.ip().to_string())?;
+    }
+    lab.wait_servers(VIP, &ALL_NODES)?;
+    wait_healthy(lab.cluster.nodes())?;
+
+    // With SNAT, this policy would admit the denied client to the pods on other nodes.
+    lab.api()?.put(&objects::namespace("default", &[]))?;
+    let from = json!([{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["198.51.100.0/24"]}}]);
+    let spec = json!({"podSelector": {}, "ingress": [{"from": from}]});
+    lab.api()?.put(&objects::network_policy("default", "clients", spec))?;
+    for (servers, owner) in [("b", 2), ("c", 3)] {
+        lab.put_endpoints(servers)?;
+        lab.wait_responders(VIP, |nodes| nodes == [owner])?;
+        wait_served(&lab.outside(), servers, OUTSIDE_IP)?;
+    }
+    let note = wait_condition(lab.node(1), &Reason::EndpointsExcluded)?.message;
+    ensure!(note.contains("reverse path check"), "{note}");
+    wait_healthy(lab.cluster.nodes())
+}
+
 fn put_single_endpoint(lab: &Lab, addresses: &[IpAddr], node: &str) -> Result {
     for &address in addresses {
         let family = Family::of(address).to_string();
@@ -409,43 +441,6 @@ fn endpoints_on_the_host_network_get_large_uploads_and_keep_their_firewall() -> 
     lab.set_forwarding("web", "Direct")?;
     wait_servers(distant, to, "h")?;
     transfer(distant, &host, (to.ip(), 81))
-}
-
-#[test]
-fn without_dup_the_service_proxy_forwards_and_an_egress_ip_works_only_on_its_owner() -> Result {
-    let lab = Lab::start(&Vec::from_iter(Environment::NoDup.variable()))?;
-    lab.create_service()?;
-    for to in both_families(VIP)? {
-        lab.wait_address(&ALL_NODES, to.ip(), |status| {
-            status.owner.is_some() && status.describe_forwarding().contains("lacks nftables' dup")
-        })?;
-        wait_ping(&lab.outside(), &to.ip().to_string())?;
-    }
-    lab.wait_servers(VIP, &ALL_NODES)?;
-    wait_healthy(lab.cluster.nodes())?;
-
-    // With SNAT, this policy would admit the denied client to the pods on other nodes.
-    lab.api()?.put(&objects::namespace("default", &[]))?;
-    let from = json!([{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["198.51.100.0/24"]}}]);
-    let spec = json!({"podSelector": {}, "ingress": [{"from": from}]});
-    lab.api()?.put(&objects::network_policy("default", "clients", spec))?;
-    for (servers, owner) in [("b", 2), ("c", 3)] {
-        lab.put_endpoints(servers)?;
-        lab.wait_responders(VIP, |nodes| nodes == [owner])?;
-        wait_served(&lab.outside(), servers, OUTSIDE_IP)?;
-    }
-    ensure!(wait_condition(lab.node(1), &Reason::EndpointsExcluded)?.message.contains("dup"));
-    wait_healthy(lab.cluster.nodes())?;
-    lab.api()?.delete("networkpolicies", "default", "clients")?;
-
-    let _server = egress::select_all_pods(&lab, EGRESS_IP)?;
-    lab.move_to(EGRESS_IP, 1)?;
-    egress::wait_source(&lab.pods[0].netns(), EGRESS_IP)?;
-    let message = wait_condition(lab.node(2), &Reason::EgressIpBlocked)?.message;
-    ensure!(message.contains("lacks nftables' dup"), "{message}");
-    wait_error(&lab.pods[1].netns(), egress::outside_servers()?[0], ErrorKind::TimedOut)?;
-    ensure!(!lab.node(1).exec(&["nft", "list ruleset"])?.contains("dup to"));
-    Ok(())
 }
 
 #[test]

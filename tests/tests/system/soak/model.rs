@@ -134,8 +134,6 @@ impl Model {
 
     /// Returns true if an operator must act, so that a node may be degraded and traffic may differ.
     pub(super) fn has_lasting_fault(&self) -> bool {
-        let supports_egress =
-            self.has(Feature::LoadBalancer) && self.environment != Environment::NoDup;
-        self.dead_node.is_some() || self.egress_app.is_some() && !supports_egress
+        self.dead_node.is_some() || self.egress_app.is_some() && !self.has(Feature::LoadBalancer)
     }
 }

@@ -29,9 +29,7 @@ pub(super) fn environment(model: &Model) -> Vec<(String, String)> {
         };
         Some((name.to_owned(), if model.has(feature) { on } else { off }.to_owned()))
     };
-    let simulated =
-        model.environment.variable().map(|(name, value)| (name.to_owned(), value.to_owned()));
-    Feature::ALL.into_iter().filter_map(setting).chain(simulated).collect()
+    Feature::ALL.into_iter().filter_map(setting).collect()
 }
 
 /// Returns the ClusterIP and the load balancer IP of a workload's Service.

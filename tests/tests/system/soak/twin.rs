@@ -1,8 +1,6 @@
 //! Compares a LoadBalancer Service with a twin that has `Proxy` forwarding. What works through the twin must
 //! work with the default mode too, or status must say that it does not.
-//!
-//! The opposite does not hold, because `Symmetric` bypasses the owner's forward hook. A host change that
-//! stops only the twin is printed, and does not fail the test.
+//! What the owner's rules deny through the twin must be denied with the default mode too.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -24,6 +22,7 @@ use crate::load_balancer::environment::Surroundings;
 use crate::load_balancer::lab::{Lab, TWIN_IP, VIP, both_families};
 use crate::service_proxy::lab::DualIp;
 
+const OWNER: usize = 1;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_INTERRUPTION_MS: usize = 5000;
 /// How long each step of a rollout is tested, so that the running agents have applied it.
@@ -35,6 +34,13 @@ enum Fault {
     HostChange(HostChange),
     Interruption(Duration),
     RolloutWithoutAgent,
+}
+
+/// Returns false for a change that selects packets by an address, which the twin's NAT makes differ, and
+/// for one that disables the conntrack entries that only the twin needs.
+fn treats_both_alike(change: &HostChange) -> bool {
+    let selectors = ["addr ", " -s ", " -d ", " from ", " to ", "notrack"];
+    !selectors.iter().any(|selector| change.apply.contains(selector))
 }
 
 struct Twins {
@@ -68,13 +74,15 @@ impl Twins {
         .map(drop)
     }
 
-    /// Waits until the default mode is no worse than the twin, or a node reports a problem. Describes the outcome.
-    fn compare(&self) -> Result<String> {
+    /// Waits until the default mode is no worse than the twin, or a node reports a problem. Describes the
+    /// outcome. With `is_binding`, the default mode must also not admit what the twin denies.
+    fn compare(&self, is_binding: bool) -> Result<String> {
         let (start, mut outcome) = (Instant::now(), String::new());
         wait_until("status to agree with the client", DETECTION_TIMEOUT, || {
             let (default, twin) = (self.failures(VIP)?, self.failures(TWIN_IP)?);
             if default.is_subset(&twin) {
                 let admitted = Vec::from_iter(twin.difference(&default));
+                ensure!(!is_binding || admitted.is_empty(), "a rule was bypassed: {admitted:?}");
                 outcome = if admitted.is_empty() {
                     "no difference".to_owned()
                 } else {
@@ -104,7 +112,7 @@ impl Twins {
         let stall = match fault {
             Fault::HostChange(change) => {
                 self.lab.node(number).exec(&["sh", "-ec", &change.apply])?;
-                let outcome = self.compare()?;
+                let outcome = self.compare(number == OWNER && treats_both_alike(change))?;
                 self.lab.node(number).exec(&["sh", "-ec", &change.undo])?;
                 return Ok(outcome);
             }
@@ -128,7 +136,7 @@ impl Twins {
 
     fn wait_recovered(&self) -> Result {
         wait_healthy(self.lab.cluster.nodes())?;
-        [VIP, TWIN_IP].into_iter().try_for_each(|ip| self.lab.move_to(ip, 1))?;
+        [VIP, TWIN_IP].into_iter().try_for_each(|ip| self.lab.move_to(ip, OWNER))?;
         wait_verified(&self.lab, CHECK_COUNT)?;
         self.wait_working_after(Duration::ZERO)
     }

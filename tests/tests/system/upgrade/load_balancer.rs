@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use weft_tests::conditions::wait_healthy;
 use weft_tests::services::held::HeldConnections;
 use weft_tests::services::load::Load;
 use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
@@ -35,9 +36,36 @@ fn connections_survive_an_upgrade_and_a_rollback() -> Result {
             }
             let stall = held.survive(|| replace_agent(&mut lab, number, version))?;
             println!("n{number} runs {}; longest stall {stall:.1?}", version.display());
+            // Each node is the owner once, and then n2 again.
+            for owner in [number, 2] {
+                held.survive(|| {
+                    [VIP, EGRESS_IP].into_iter().try_for_each(|ip| lab.move_to(ip, owner))
+                })?;
+            }
         }
     }
     println!("{} held and {} new connections", held.0.len(), load.stop()?);
+    wait_healthy(lab.cluster.nodes())
+}
+
+#[test]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
+fn connections_survive_a_power_cut_of_an_owner_with_the_other_version() -> Result {
+    let Versions { old, new } = Versions::find()?;
+    for (owner, others) in [(&old, &new), (&new, &old)] {
+        let mut lab = Lab::start_from(Cluster::builder().binaries(others), &[])?;
+        lab.create_service()?;
+        lab.wait_direct(VIP)?;
+        let _server = egress::configure(&lab, EGRESS_IP)?;
+        replace_agent(&mut lab, 1, owner)?;
+        [VIP, EGRESS_IP].into_iter().try_for_each(|ip| lab.move_to(ip, 1))?;
+        let mut held = HeldConnections::open(&lab.outside(), &both_families(VIP)?, 120)?;
+        held.0.retain(|it| it.first_reply.server != "a");
+        held.0.extend(
+            HeldConnections::open(&lab.pods[2].netns(), &egress::outside_servers()?, 20)?.0,
+        );
+        held.survive(|| lab.power_off(1).and_then(|()| lab.wait_servers(VIP, &[2, 3])))?;
+    }
     Ok(())
 }
 
