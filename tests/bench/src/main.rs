@@ -37,7 +37,8 @@ usage: bench BENCHMARK [ARGUMENT]...
   meshes COUNT                    run COUNT meshes with real QUIC in this process, for `scale quic`
   packets                         effect of policies on connection rate and latency
   scale [mesh|kernel|agents|living|quic|plots]... [--nodes N,N] [--out DIR]   up to 5,000 nodes
-  services [kube-proxy|scaling|cluster]...   the service proxy: beside kube-proxy, at larger sizes, and with policies";
+  services [kube-proxy|scaling|cluster]...   the service proxy: beside kube-proxy, at larger sizes, and with policies
+  stack                           CPU time of the full stack, compared with flannel's wiring and kube-proxy";
 
 fn main() -> Result<ExitCode> {
     if std::env::var_os("CNI_COMMAND").is_some() {
@@ -57,6 +58,7 @@ fn main() -> Result<ExitCode> {
         Some("datapath") => datapath::run(&rest),
         Some("detach") => detach::run(),
         Some("docker") => docker::run(),
+        Some("stack") => datapath::stack::run(),
         Some("hot-path") => hot_paths::run(&rest),
         Some("meshes") => scale::quic::run_child(&rest),
         Some("packets") => packets::run(),

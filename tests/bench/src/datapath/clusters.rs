@@ -18,10 +18,14 @@ const WEFT_SETUPS: [&str; 2] = ["default", "all on"];
 /// Where a server runs: on the client's node, or on the other one.
 pub(crate) const PLACEMENTS: [&str; 2] = ["one node", "two nodes"];
 
-const OUTSIDE_IP: Ipv4Addr = Ipv4Addr::new(172, 31, 117, 1);
+/// The settings of the setup "all on", besides the service proxy and the load balancer.
+pub(super) const EVERY_FEATURE: [(&str, &str); 3] =
+    [("FAST_PATH", "first-packet"), ("FLOW_HISTORY", "on"), ("MULTICAST", "all")];
+
+pub(super) const OUTSIDE_IP: Ipv4Addr = Ipv4Addr::new(172, 31, 117, 1);
 const LOAD_BALANCER_IP: Ipv4Addr = Ipv4Addr::new(172, 31, 117, 200);
 /// By how much a ratio may be worse than the baseline.
-const SLACK: f64 = 0.2;
+pub(super) const SLACK: f64 = 0.2;
 
 pub(crate) fn cluster_ip(placement: usize) -> IpAddr {
     [10, 96, 0, 10 + placement as u8].into()
@@ -67,15 +71,13 @@ impl ServiceCluster {
     }
 
     fn with_every_feature(ports: &[u16]) -> Result<Self> {
-        let cluster = Cluster::builder()
+        let builder = Cluster::builder()
             .nodes(2)
             .kubernetes()
-            .env("FAST_PATH", "first-packet")
             .env("SERVICE_PROXY", "on")
-            .env("LOAD_BALANCER_RANGE", &format!("{LOAD_BALANCER_IP}-{LOAD_BALANCER_IP}"))
-            .env("FLOW_HISTORY", "on")
-            .env("MULTICAST", "all")
-            .start()?;
+            .env("LOAD_BALANCER_RANGE", &format!("{LOAD_BALANCER_IP}-{LOAD_BALANCER_IP}"));
+        let cluster =
+            EVERY_FEATURE.iter().fold(builder, |it, (name, value)| it.env(name, value)).start()?;
         let this =
             Self::new(setups::weft_on(WEFT_SETUPS[1], cluster, true)?, LOAD_BALANCER_IP.into())?;
         let (api, node) = (this.setup.cluster.api()?, this.setup.cluster.node(1));

@@ -9,6 +9,7 @@ pub(crate) mod load;
 mod new_connections;
 mod paths;
 pub(crate) mod setups;
+pub(crate) mod stack;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;

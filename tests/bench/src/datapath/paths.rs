@@ -16,14 +16,14 @@ use super::load::{configure_stream, in_rotation};
 use super::setups::Path;
 
 /// The port of the first row. Each further row uses the next one.
-const FIRST_PORT: u16 = 7000;
+pub(super) const FIRST_PORT: u16 = 7000;
 /// By this age, `FAST_PATH=first-packet` has moved a connection to conntrack.
-const LONG_CONNECTION_AGE: Duration = Duration::from_secs(6);
+pub(super) const LONG_CONNECTION_AGE: Duration = Duration::from_secs(6);
 const REQUEST_BYTES: usize = 100;
 const MESSAGE_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, Copy)]
-enum Workload {
+pub(super) enum Workload {
     /// A request and a one-byte response on a long connection.
     Request,
     /// The same with a large request.
@@ -32,7 +32,7 @@ enum Workload {
     NewConnection,
 }
 
-const WORKLOADS: [(Workload, &str); 3] = [
+pub(super) const WORKLOADS: [(Workload, &str); 3] = [
     (Workload::Request, "request"),
     (Workload::Bulk, "bulk"),
     (Workload::NewConnection, "new connection"),
@@ -80,7 +80,7 @@ const ROWS: [Row; 6] = [
 ];
 
 /// The sockets of one row in one setup.
-struct Case {
+pub(super) struct Case {
     path: Path,
     to: SocketAddr,
     listener: TcpListener,
@@ -109,7 +109,7 @@ fn time(count: u32, mut trip: impl FnMut() -> Result<()>) -> Result<f64> {
 }
 
 impl Case {
-    fn open(path: Path, port: u16) -> Result<Self> {
+    pub(super) fn open(path: Path, port: u16) -> Result<Self> {
         let listener = path.to.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))??;
         let to = SocketAddr::new(path.address, port);
         let connect_long = || -> Result<_> {
@@ -121,7 +121,7 @@ impl Case {
         Ok(Self { path, to, listener, requests, bulk })
     }
 
-    fn measure(&mut self, workload: Workload) -> Result<f64> {
+    pub(super) fn measure(&mut self, workload: Workload) -> Result<f64> {
         let Self { path, to, listener, requests, bulk } = self;
         let mut buffer = vec![0; MESSAGE_BYTES];
         path.from.run(|| {
