@@ -82,7 +82,7 @@ impl RuleBuilder<'_> {
     pub(super) fn snat_rules(&self) -> [Rule; 3] {
         let to_pod = self.is_forwarded(rule(), Address::OriginalDestination).oif_group(POD_GROUP);
         [
-            self.is_alias(rule(), Address::OriginalSource).goto("alias-snat"),
+            self.is_alias(rule(), Address::OriginalSource).iif_prefix(VXLAN).goto("alias-snat"),
             self.is_alias(rule(), Address::ReplySource).goto("relay-snat"),
             to_pod.goto("client-snat"),
         ]

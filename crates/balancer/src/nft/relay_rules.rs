@@ -75,6 +75,8 @@ impl RuleBuilder<'_> {
         relay.extend([rule().default_priority().goto("blocked"), rule().goto("reroute")]);
         let untranslated = [
             leave(self.load(rule(), Address::Destination).not_in(&self.names.get(ADDRESSES), REG)),
+            // Another program's DNAT has come first, so postrouting could not restore the destination.
+            rule().was_dnat().set_priority(0),
             self.is_in(rule().load_priority(REG), MEMBERS).goto("reroute"),
             self.is_frontend_in(rule().invalid(), FRONTENDS).goto("blocked"),
             rule().goto("egress-reply"),

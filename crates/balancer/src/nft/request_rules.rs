@@ -1,7 +1,7 @@
 //! The rules that choose the node for a packet to a virtual IP. Their number does not depend on the number of Services.
 //!
 //! ```text
-//! prerouting ─► inbound ─┬─► this node has the connection: accept
+//! request ────► inbound ─┬─► this node has the connection: accept
 //!                        ├─► balance ─┬─► new connection: choose ─► deliver ─► DNAT here, or send
 //!                        │            └─► resume ─► search ─► send, or orphan
 //!                        ├─► ICMP error: resume-icmp ─► search-icmp ─► send

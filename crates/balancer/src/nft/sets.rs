@@ -137,7 +137,7 @@ const MAX_ORPHANS: u32 = 65_536;
 const SINK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SINK_PORTS: u32 = 4096;
 /// A packet needs its element only until postrouting.
-pub(super) const DESTINATION_TIMEOUT: Duration = Duration::from_millis(200);
+pub(super) const DESTINATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longer than the interval at which the agent reads [`BLOCKED_FLOWS`].
 const BLOCKED_FLOW_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_BLOCKED_FLOWS: u32 = 4096;
