@@ -16,7 +16,3 @@ providers:
     nativeLBByDefault: true
   kubernetesCRD:
     nativeLBByDefault: true
-service:
-  annotations:
-    # Forward as MetalLB does. `Symmetric` keeps the clients' addresses, but is experimental.
-    weft.io/forwarding: Proxy
