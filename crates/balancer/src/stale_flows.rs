@@ -21,12 +21,16 @@ struct ChangedFrontend {
     is_covered: bool,
 }
 
+struct ChangedAliases {
+    /// The forwarded addresses of one family, each with its alias.
+    aliases: BTreeMap<IpAddr, IpAddr>,
+    is_covered: bool,
+}
+
 #[derive(Default)]
 struct State {
     changed: BTreeMap<Frontend, ChangedFrontend>,
-    /// The forwarded addresses of the families whose entries must be checked, and whether the running
-    /// sweep has started after their last change.
-    forwarded: BTreeMap<Family, (BTreeSet<IpAddr>, bool)>,
+    forwarded: BTreeMap<Family, ChangedAliases>,
     is_sweeping: bool,
     error: Option<NetlinkError>,
 }
@@ -48,8 +52,8 @@ impl StaleFlows {
     }
 
     /// Call this after the rules have been written for these forwarded addresses.
-    pub(crate) fn record_addresses(&self, family: Family, forwarded: BTreeSet<IpAddr>) {
-        lock(&self.state).forwarded.insert(family, (forwarded, false));
+    pub(crate) fn record_aliases(&self, family: Family, aliases: BTreeMap<IpAddr, IpAddr>) {
+        lock(&self.state).forwarded.insert(family, ChangedAliases { aliases, is_covered: false });
     }
 
     /// Starts a sweep if one is needed and none is running. Call this after the rules have changed.
@@ -62,8 +66,8 @@ impl StaleFlows {
         for change in state.changed.values_mut() {
             change.is_covered = true;
         }
-        for (_, is_covered) in state.forwarded.values_mut() {
-            *is_covered = true;
+        for change in state.forwarded.values_mut() {
+            change.is_covered = true;
         }
         drop(state);
         let (for_entries, for_result) = (self.state.clone(), self.state.clone());
@@ -74,13 +78,13 @@ impl StaleFlows {
             let (change, forwarded) =
                 (state.changed.get(&frontend), state.forwarded.get(&entry.original.family()));
             change.is_some_and(|change| !change.serving.contains(&entry.reply.source))
-                || forwarded.is_some_and(|(addresses, _)| is_outdated(entry, addresses))
+                || forwarded.is_some_and(|change| is_outdated(entry, &change.aliases))
         };
         self.sweeper.delete_where(Filter::All, is_stale, move |result| {
             let mut state = lock(&for_result);
             if result.is_ok() {
                 state.changed.retain(|_, change| !change.is_covered);
-                state.forwarded.retain(|_, (_, is_covered)| !*is_covered);
+                state.forwarded.retain(|_, change| !change.is_covered);
             }
             state.error = result.err();
             state.is_sweeping = false;

@@ -1,6 +1,6 @@
 //! The aliases under which conntrack knows the load balancer's virtual IPs on a node that relays their connections.
 //!
-//! An alias never appears in a packet that leaves the node. It has the same Internet checksum as its
+//! The rules remove an alias before a packet leaves the node. It has the same Internet checksum as its
 //! address, so the rules exchange the two without updating a checksum. Conntrack entries outlive the
 //! agent, so all versions must compute the same aliases.
 

@@ -222,7 +222,7 @@ impl RuleBuilder<'_> {
         let (protocol, _, ports) = self.quoted_offsets(headers);
         match headers {
             Headers::Outer => rule.load_l4proto(reg).load_dport(reg + 1),
-            Headers::PodReply => rule.load_l4proto(reg).load_original_dport(reg + 1),
+            Headers::PodReply => rule.load_ct_protocol(reg).load_original_dport(reg + 1),
             Headers::Reply => rule.load_l4proto(reg).load_transport_field(0, 2, reg + 1),
             Headers::Quoted | Headers::QuotedFragment => {
                 rule.load_transport_field(protocol, 1, reg).load_transport_field(ports, 2, reg + 1)

@@ -1,7 +1,7 @@
 //! Shortcuts for the requests of open connections, which are most of the packets to a virtual IP.
 //!
 //! They apply only if the packet comes from the address's default hop, so that no hop must be stored. They
-//! have the same effect as `inbound`, with fewer set lookups.
+//! do what `inbound` would, with fewer set lookups, but record no search start: the connection's node is known.
 
 use weft_netlink::uapi::IPPROTO_TCP;
 use weft_nftables::chain::ChainSpec;

@@ -14,7 +14,7 @@ use weft_nftables::table::{Table, TableId};
 use weft_proto::Family;
 
 use super::TABLE;
-use super::sets::{CLAIMED, GATEWAYS, POD_CLASSES, RING, encode_node};
+use super::sets::{CLAIMED, NODE_OVERLAYS, POD_CLASSES, RING, encode_node};
 use crate::cluster::{ClusterView, SETTLING_PERIOD};
 use crate::plan::frontends::ServiceAddress;
 
@@ -25,7 +25,7 @@ pub(crate) struct PreviousRules {
     pub claimed: BTreeSet<IpAddr>,
     /// Whether the map [`POD_CLASSES`] has elements.
     pub classifies_pods: bool,
-    /// The node numbers in the map [`GATEWAYS`].
+    /// The node numbers in the map [`NODE_OVERLAYS`].
     gateways: BTreeSet<[u8; 4]>,
     /// Pairs of a virtual IP and a node with one of its endpoints.
     backends: BTreeSet<(IpAddr, [u8; 4])>,
@@ -41,7 +41,7 @@ impl PreviousRules {
             let keys = table.read_keys_of_all_generations(CLAIMED)?;
             rules.claimed.extend(keys.iter().filter_map(|key| ip(key)));
             rules.classifies_pods |= !table.read_keys_of_all_generations(POD_CLASSES)?.is_empty();
-            let keys = table.read_keys_of_all_generations(GATEWAYS)?;
+            let keys = table.read_keys_of_all_generations(NODE_OVERLAYS)?;
             rules.gateways.extend(keys.iter().filter_map(|key| key.last_chunk().copied()));
             let keys = table.read_keys_of_all_generations(RING)?;
             rules.backends.extend(keys.iter().filter_map(|key| {

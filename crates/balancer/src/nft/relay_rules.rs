@@ -176,7 +176,7 @@ impl RuleBuilder<'_> {
     }
 
     fn address_to_node(&self, rule: Rule) -> Rule {
-        self.lookup(rule.load_priority(REG), GATEWAYS).store_destination(self.family)
+        self.lookup(rule.load_priority(REG), NODE_OVERLAYS).store_destination(self.family)
     }
 
     /// Loads the key of [`DESTINATIONS`]: the source address, the ports, and TCP's sequence number.

@@ -51,7 +51,8 @@ impl RuleBuilder<'_> {
         let mut rules = vec![
             // The service proxy handles clients on this node.
             accept(rule().iif_group(POD_GROUP)),
-            accept(rule().set_priority(0).iif("lo")),
+            rule().set_priority(0),
+            accept(rule().iif("lo")),
         ];
         rules.extend(self.canary_request_rules());
         let related = rule().has_ct_status(IPS_EXPECTED);

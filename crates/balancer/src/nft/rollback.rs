@@ -1,6 +1,6 @@
 //! The table `inet weft-lb`, which keeps relayed connections open after a rollback.
 //!
-//! Versions up to b9ca3e93 neither know the aliases nor delete their conntrack entries, so the kernel would
+//! 0.1.0 and the builds up to b9ca3e93 neither know the aliases nor delete their conntrack entries, so the kernel would
 //! send those connections to an alias. A stopping agent cannot know its successor, and leaves this table,
 //! which records the relayed flows. Once this version's rules are gone, the table exempts those flows from
 //! conntrack, and the earlier version's rules forward them.

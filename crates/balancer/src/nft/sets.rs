@@ -34,7 +34,7 @@ pub(super) const ONE_WAY: &str = "one-way-addresses";
 /// The virtual IPs that no other host uses.
 pub(super) const CLAIMED: &str = "claimed";
 /// Maps a node to its overlay address.
-pub(super) const GATEWAYS: &str = "gateways";
+pub(super) const NODE_OVERLAYS: &str = "gateways";
 /// The overlay addresses of the other nodes.
 pub(super) const OVERLAYS: &str = "overlays";
 /// The underlay address and the overlay address of each other node.
@@ -74,7 +74,7 @@ pub(super) const RING: &str = "ring";
 pub(super) const SUCCESSORS: &str = "successors";
 /// A frontend and this node's successor. A search that began there ends here.
 pub(super) const SEARCH_ENDS: &str = "search-ends";
-/// Maps a connection that began on this node to the node that was chosen for it.
+/// Maps a connection that this node has received from the client to the node that was chosen for it.
 pub(super) const FLOWS: &str = "flows";
 /// The same for a connection that another node sent here, when this node had no endpoint for it.
 pub(super) const REDIRECTED: &str = "redirected";
@@ -155,7 +155,7 @@ pub(super) fn set_specs(family: Family) -> Vec<SetSpec> {
         SetSpec::new(ALIAS_ADDRESSES, &[ip], &[]),
         SetSpec::new(ONE_WAY, &[ip], &[]),
         SetSpec::new(CLAIMED, &[ip], &[]),
-        SetSpec::new(GATEWAYS, &[CLASSID], &[ip]),
+        SetSpec::new(NODE_OVERLAYS, &[CLASSID], &[ip]),
         SetSpec::new(OVERLAYS, &[ip], &[]),
         SetSpec::new(NODE_PAIRS, &[ip, ip], &[]),
         SetSpec::new(SENDER_OVERLAYS, &[ETHER, ip], &[]),
@@ -311,7 +311,7 @@ pub(crate) fn shared_elements(
             node.overlay.iter().copied().find(in_family).filter(|_| *name != context.cluster.me);
         let Some(gateway) = gateway.map(octets) else { continue };
         all.extend([
-            element(GATEWAYS, &[&encode_node(NodeKey::of(name))], &gateway),
+            element(NODE_OVERLAYS, &[&encode_node(NodeKey::of(name))], &gateway),
             element(OVERLAYS, &[&gateway], &[]),
             element(SENDER_OVERLAYS, &[&node.vxlan_mac, &[0; 2], &gateway], &[]),
         ]);

@@ -89,7 +89,7 @@ impl TableWriter {
     }
 
     fn set_aliases(&mut self, aliases: BTreeMap<IpAddr, IpAddr>) {
-        self.stale_flows.record_addresses(self.family, aliases.keys().copied().collect());
+        self.stale_flows.record_aliases(self.family, aliases.clone());
         self.aliases = aliases;
     }
 

@@ -70,6 +70,11 @@ impl Rule {
         self.load_reply_daddr(Family::of(address), REG).equals(REG, &octets(address))
     }
 
+    /// Loads the connection's protocol into `reg`. For an ICMP error, that is the quoted packet's.
+    pub fn load_ct_protocol(self, reg: u32) -> Self {
+        self.load_directed_ct(NFT_CT_PROTOCOL, false, reg)
+    }
+
     /// Loads the connection's destination port before DNAT into `reg`.
     pub fn load_original_dport(self, reg: u32) -> Self {
         self.load_directed_ct(NFT_CT_PROTO_DST, false, reg)

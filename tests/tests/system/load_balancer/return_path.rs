@@ -137,6 +137,21 @@ fn an_explicit_choice_of_forwarding_keeps_its_meaning() -> Result {
     Ok(())
 }
 
+#[test]
+fn a_pods_icmp_errors_leave_through_the_owner() -> Result {
+    let lab = Lab::with_twin()?;
+    allow_source_only_from_n1(&lab, VIP)?;
+    for to in both_families(VIP)? {
+        // Nothing listens on the spare port.
+        let error = connect(&lab.outside(), Transport::Udp, (to.ip(), 81).into())?.request().err();
+        ensure!(
+            error.as_ref().is_some_and(|it| it.kind() == ErrorKind::ConnectionRefused),
+            "{error:?}"
+        );
+    }
+    Ok(())
+}
+
 /// Sends datagrams of several sizes to `to`, which leads to the `server`'s spare port, and back. Like
 /// many appliances, both ends set no DF flag and ignore ICMP "fragmentation needed".
 pub(super) fn exchange_datagrams(client: &Netns, server: &Netns, to: (IpAddr, u16)) -> Result {
