@@ -48,6 +48,8 @@ fn no_source_file_is_too_long() -> Result {
 #[test]
 fn every_condition_is_explained() -> Result {
     const PAGE: &str = "docs/conditions.md";
+    /// Only an earlier version raises these, and its nodes can be in the same cluster.
+    const RETIRED: [Reason; 1] = [Reason::RepliesDropped];
     let page = manifest::read(PAGE)?;
     let headings: BTreeSet<_> = prose(&page).filter_map(|line| line.strip_prefix("### ")).collect();
     let reasons: BTreeSet<_> = Reason::ALL.iter().map(Reason::as_str).collect();
@@ -72,7 +74,8 @@ fn every_condition_is_explained() -> Result {
         false => code.contains(&format!("\"{heading}\"")),
     };
     let stale: Vec<_> = headings.iter().filter(|heading| !is_raised(heading)).collect();
-    ensure!(stale.is_empty(), "{PAGE} documents conditions that are never raised: {stale:?}");
+    let is_expected = stale.iter().map(|heading| **heading).eq(RETIRED.iter().map(Reason::as_str));
+    ensure!(is_expected, "of the conditions in {PAGE}, these are never raised: {stale:?}");
     Ok(())
 }
 

@@ -109,7 +109,8 @@ fn list_set(node: &Node, table: &str, prefix: &str) -> Result<String> {
 fn contents(node: &Node, table: &str, set: &str) -> Result<Vec<String>> {
     let rules = node.exec(&["nft", "--terse", "--stateless", &format!("list table {table}")])?;
     let elements = if table == FLOWS { String::new() } else { list_set(node, table, set)? };
-    let words = rules.split_whitespace().chain(elements.split_whitespace());
+    // A colon separates a map's name from the port in a NAT statement.
+    let words = rules.split([' ', '\t', '\n', ':']).chain(elements.split_whitespace());
     let normalize = |word: &str| match word.trim_end_matches(',').rsplit_once('-') {
         Some((base, generation)) if generation.parse::<u32>().is_ok() => base.to_owned(),
         _ => word.trim_end_matches(',').to_owned(),
@@ -164,7 +165,10 @@ fn every_table_is_repaired_after_every_kind_of_damage() -> Result {
                 // The logs of repeated repairs are rate-limited.
                 let is_logged = node.log().matches(&message).count() > logged || logged >= 4;
                 ensure!(is_logged, "it is not logged");
-                Ok(contents(node, table, set)? == intact)
+                let current = contents(node, table, set)?;
+                let first_difference = current.iter().zip(&intact).find(|(new, old)| new != old);
+                ensure!(current == intact, "the table differs: {first_difference:?}");
+                Ok(true)
             })?;
         }
     }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use weft_bgp::{PeerConfig, Routes};
 use weft_dataplane::EgressGuard;
+use weft_dataplane::aliases::assign_aliases;
 use weft_dataplane::balancer_traffic::BalancerTraffic;
 use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_layer2::Request;
@@ -17,13 +18,11 @@ use crate::api::writer::Writes;
 use crate::capabilities::Capabilities;
 use crate::nft::{Frontends, RuleInputs, shared_elements};
 use crate::plan::Context;
-use crate::plan::addresses::VirtualIps;
+use crate::plan::addresses::{VirtualIps, has_one_way_flows};
 use crate::plan::egress::EgressPlan;
 use crate::plan::frontends::{BackendChange, protocol_number};
-use crate::plan::return_path::has_one_way_flows;
 use crate::plan::routing::RoutingPlan;
 use crate::problem::Problem;
-use weft_dataplane::aliases::assign_aliases;
 
 /// The next change of the kernel's state.
 pub(crate) enum Step {

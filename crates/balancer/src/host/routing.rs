@@ -14,7 +14,8 @@ use weft_nftables::layout::signals::FORWARDED_MARK;
 use weft_proto::Family;
 use weft_proto::names::{BALANCER_RULE_PRIORITY, FIRST_BALANCER_TABLE, RT_PROTOCOL, VXLAN};
 
-use crate::plan::routing::{NextHop, RoutingPlan};
+use crate::plan::mark_route::NextHop;
+use crate::plan::routing::RoutingPlan;
 
 const TABLES: RangeInclusive<u32> = FIRST_BALANCER_TABLE..=FIRST_BALANCER_TABLE + u8::MAX as u32;
 

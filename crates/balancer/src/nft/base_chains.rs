@@ -136,18 +136,18 @@ impl RuleBuilder<'_> {
 mod tests {
     use std::collections::BTreeMap;
 
+    use weft_dataplane::aliases::assign_aliases;
     use weft_layer2::NodeKey;
     use weft_netlink::codec::{attr, attrs, text};
     use weft_nftables::layout::ChainKind;
     use weft_nftables::set::SetNames;
     use weft_proto::Family;
 
-    use super::super::builder::RuleInputs;
+    use super::super::inputs::RuleInputs;
     use super::super::sets::{GATEWAY_MARKS, set_specs};
     use super::*;
     use crate::plan::egress::SourceNat;
-    use crate::plan::routing::{MarkRoute, NextHop};
-    use weft_dataplane::aliases::assign_aliases;
+    use crate::plan::mark_route::{MarkRoute, NextHop};
 
     /// Returns inputs that need every chain.
     fn all_features(address: IpAddr) -> RuleInputs {

@@ -14,7 +14,8 @@ use weft_nftables::set::SetNames;
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
-use super::builder::{RuleInputs, accept, discard, rule};
+use super::builder::{accept, discard, rule};
+use super::inputs::RuleInputs;
 use super::sets::{EGRESS_LINKS, NODES, POD_CLASSES};
 use crate::plan::egress::{DEFAULT_CLASS, SourceNat};
 

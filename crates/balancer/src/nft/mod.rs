@@ -5,6 +5,7 @@ mod builder;
 mod canary_rules;
 mod egress_rules;
 mod established_rules;
+mod inputs;
 mod nat_rules;
 mod one_way_rules;
 mod previous;
@@ -15,7 +16,7 @@ pub(crate) mod rollback;
 mod sets;
 mod writer;
 
-pub(crate) use builder::RuleInputs;
+pub(crate) use inputs::RuleInputs;
 pub(crate) use previous::PreviousRules;
 pub(crate) use sets::shared_elements;
 pub(crate) use writer::{Frontends, TABLE, TableWriter};

@@ -15,28 +15,27 @@ use weft_netlink::conntrack::Tuple;
 use weft_netlink::socket::NetlinkError;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::KNOWS_ALIASES_PRIORITY;
+use weft_nftables::layout::{Stage, tables};
 use weft_nftables::managed::ManagedTable;
 use weft_nftables::set::{Element, SetNames, SetSpec};
 use weft_nftables::table::TableId;
 use weft_nftables::types::{IPV4, IPV6, PORT, PROTO};
 use weft_proto::Family;
 
-use super::TABLE;
 use super::builder::{accept, discard, rule};
 use super::sets::{ADDRESSES, FLOW_TIMEOUT, MAX_FLOWS};
 
 /// Maximum number of flows that the agent records itself. The others lose one packet in a rollback.
 const MAX_INITIAL_FLOWS: usize = 4096;
 
-/// Returns the names of a family's sets: the map from aliases to virtual IPs, and the relayed flows.
+/// Returns the names of a family's sets: the aliases, and the relayed flows.
 fn set_names(family: Family) -> [&'static str; 2] {
-    if family.is_ipv6() { ["originals6", "flows6"] } else { ["originals4", "flows4"] }
+    if family.is_ipv6() { ["aliases6", "flows6"] } else { ["aliases4", "flows4"] }
 }
 
 pub(crate) fn table_id() -> TableId {
-    TableId::inet(TABLE)
+    TableId::inet(tables::BALANCER)
 }
 
 /// Returns the chain with which a family's own table signals that it still has this version's rules.
@@ -52,14 +51,14 @@ pub(crate) fn write(
     flows: &[Tuple],
 ) -> Result<(), NetlinkError> {
     let specs = [(Family::V4, IPV4), (Family::V6, IPV6)].into_iter().flat_map(|(family, ip)| {
-        let [originals, flows] = set_names(family);
+        let [aliases, flows] = set_names(family);
         let flows = SetSpec::new(flows, &[ip, ip, PROTO, PORT, PORT], &[]);
-        [SetSpec::new(originals, &[ip], &[ip]), flows.dynamic(MAX_FLOWS, FLOW_TIMEOUT)]
+        [SetSpec::new(aliases, &[ip], &[]), flows.dynamic(MAX_FLOWS, FLOW_TIMEOUT)]
     });
     let elements = aliases.iter().map(|(address, alias)| Element {
         set: set_names(Family::of(*address))[0],
         key: octets(*alias),
-        value: octets(*address),
+        value: Vec::new(),
     });
     let mut table = ManagedTable::adopt(table_id(), specs.collect())?;
     table.sync(elements.collect(), chains)?;
@@ -83,7 +82,7 @@ fn chains(names: &SetNames) -> Vec<ChainSpec> {
     let mut bypass = vec![accept(rule().has_priority(KNOWS_ALIASES_PRIORITY).set_priority(0))];
     let mut record = Vec::new();
     for family in Family::ALL {
-        let [originals, flows] = set_names(family);
+        let [aliases, flows] = set_names(family);
         let if_relayed = |rule: Rule| rule.load_tuple(family).lookup(flows, REG, None);
         bypass.extend([
             // A TCP connection's entry stays for days. The others expire before their elements.
@@ -91,10 +90,18 @@ fn chains(names: &SetNames) -> Vec<ChainSpec> {
             if_relayed(rule()).notrack(),
         ]);
         let destination = REG + family.address_len() as u32 / 4;
-        let to_alias = rule().load_tuple(family);
-        let flow = to_alias.lookup(&names.get(originals), destination, Some(destination));
-        // If no rule has chosen a node, the packet would leave with the alias.
-        record.push(discard(flow.update_set(flows, REG).default_priority()));
+        let to_alias = || {
+            let address = rule().family(family).load_address(false, family, REG);
+            address.lookup(&names.get(aliases), REG, None)
+        };
+        let from = |reply| to_alias().in_direction(reply).load_tuple(family);
+        // The entry still has the virtual IP. `nft` cannot list a map lookup inside a concatenation.
+        record.extend([
+            from(false).load_original_daddr(family, destination).update_set(flows, REG),
+            from(true).load_reply_daddr(family, destination).update_set(flows, REG),
+            // If no rule has chosen a node, the packet would leave with the alias.
+            discard(to_alias().default_priority()),
+        ]);
     }
     vec![ChainSpec::at(Stage::RollbackBypass, bypass), ChainSpec::at(Stage::RollbackRecord, record)]
 }

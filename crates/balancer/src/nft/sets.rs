@@ -14,7 +14,7 @@ use weft_nftables::types::{CLASSID, ETHER, IFINDEX, IFNAME, IPV4, IPV6, MARK, PO
 use weft_proto::Family;
 use weft_proto::names::PROBE_PORT;
 
-use super::builder::RuleInputs;
+use super::inputs::RuleInputs;
 use crate::plan::Context;
 use crate::plan::addresses::VirtualIps;
 use crate::plan::buckets::{ENDPOINT_BUCKETS, assign_buckets, select_range};

@@ -15,7 +15,8 @@ use weft_nftables::set::Element;
 use weft_nftables::table::TableId;
 use weft_proto::Family;
 
-use super::builder::{RuleBuilder, RuleInputs};
+use super::builder::RuleBuilder;
+use super::inputs::RuleInputs;
 use super::rollback;
 use super::sets::{BLOCKED_FLOWS, decode_flow, frontend_elements, set_specs};
 use crate::plan::frontends::{BackendChange, Backends, Frontend};

@@ -10,7 +10,7 @@ use weft_proto::Family;
 use super::Context;
 use super::frontends::ServiceAddress;
 use super::node_mode::node_addresses;
-use super::return_path::own_capabilities;
+use super::return_path::{layer2_owner, own_capabilities};
 use crate::problem::Subject;
 use crate::resources::{Announcement, Forwarding, Pool, matches_any};
 
@@ -113,4 +113,14 @@ fn survives_move(context: Context<'_>, planned: &ServiceAddress) -> bool {
     let service = context.objects.services.get(&planned.service.key);
     let is_tcp = |service: &Service| service.spec.ports.iter().all(|port| port.protocol() == "TCP");
     planned.proxy_reason.is_none() && service.is_some_and(is_tcp)
+}
+
+/// Returns true if this node may forward the packets to an address without those from it.
+pub(crate) fn has_one_way_flows(context: Context<'_>, address: IpAddr, ip: &VirtualIp<'_>) -> bool {
+    if ip.egress.is_none() {
+        return ip.services.iter().any(|it| !it.is_always_proxied && !it.is_symmetric);
+    }
+    // Egress traffic leaves through the layer 2 owner, but a router may send the replies to any node.
+    let is_owner = layer2_owner(context, address, ip.pool) == Some(&context.cluster.me);
+    !ip.is_symmetric(context) || context.settings.uses_bgp(ip.pool) && !is_owner
 }

@@ -11,8 +11,8 @@ use weft_proto::api::Reason;
 
 use super::Context;
 use super::addresses::VirtualIps;
+use super::mark_route::{MarkRoute, NextHop};
 use super::return_path::{Uplink, remote_owner, select_uplink};
-use super::routing::{MarkRoute, NextHop};
 use crate::cluster::ClusterView;
 use crate::objects::oldest_first;
 use crate::problem::{Problem, Subject};

@@ -11,6 +11,7 @@ pub(crate) mod guard;
 pub(crate) mod history;
 pub(crate) mod host;
 pub(crate) mod lan;
+pub(crate) mod mark_route;
 pub(crate) mod node_mode;
 pub(crate) mod return_path;
 pub(crate) mod routes;

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use weft_proto::Family;
 
 use super::Context;
-use super::addresses::VirtualIp;
 use crate::capabilities::Capabilities;
 use crate::resources::Pool;
 
@@ -79,16 +78,6 @@ pub(crate) fn layer2_owner<'a>(
 ) -> Option<&'a str> {
     context.lan.interface(address, pool)?;
     context.history.owner(address)
-}
-
-/// Returns true if this node may forward the packets to an address without those from it.
-pub(crate) fn has_one_way_flows(context: Context<'_>, address: IpAddr, ip: &VirtualIp<'_>) -> bool {
-    if ip.egress.is_none() {
-        return ip.services.iter().any(|it| !it.is_always_proxied && !it.is_symmetric);
-    }
-    // Egress traffic leaves through the layer 2 owner, but a router may send the replies to any node.
-    let is_owner = layer2_owner(context, address, ip.pool) == Some(&context.cluster.me);
-    !ip.is_symmetric(context) || context.settings.uses_bgp(ip.pool) && !is_owner
 }
 
 /// Returns the layer 2 owner of an address, if this node may send through it.

@@ -184,7 +184,7 @@ fn the_hosts_own_marks_stay_on_packets_and_connections() -> Result {
 }
 
 #[test]
-fn a_routing_rule_exists_only_for_a_reverse_path_check_that_reads_the_mark() -> Result {
+fn only_a_mark_check_in_nftables_or_iptables_legacy_adds_a_routing_rule() -> Result {
     let lab = Lab::with_twin()?;
     let has_rule = |number, family| -> Result<bool> {
         Ok(lab.node(number).exec(&["ip", family, "rule"])?.contains("fwmark"))
@@ -213,5 +213,20 @@ fn a_floating_ip_may_also_be_an_address_of_its_owner() -> Result {
         let client: IpAddr = request(&lab.outside(), to)?.client;
         ensure!(client == OUTSIDE_IP.ip(Family::of(client))?, "the pod sees {client}");
     }
+    Ok(())
+}
+
+/// Firewall tools save the ruleset with `nft`, which aborts on some expressions that the kernel accepts.
+#[test]
+fn nft_lists_the_rules_of_direct_forwarding_and_of_a_stopped_agent() -> Result {
+    let mut lab = Lab::with_twin()?;
+    lab.set_forwarding("web", "Direct")?;
+    let node = lab.cluster.node_mut(1);
+    wait_until("the chain for Direct forwarding", CONDITION_TIMEOUT, || {
+        Ok(node.exec(&["nft", "list ruleset"])?.contains("chain one-way"))
+    })?;
+    node.terminate()?;
+    let listing = node.exec(&["nft", "list ruleset"])?;
+    ensure!(listing.contains("chain rollback-record"), "{listing}");
     Ok(())
 }
