@@ -26,6 +26,14 @@ pub(crate) fn quorum_condition(
         } else {
             (Health::Broken, Reason::NotJoined)
         };
+        // That hint may be to delete the other nodes, although this one may be the one that is cut off.
+        let hint = if context.isolated && context.joined {
+            format!(
+                "no other node responds: check this node's own network first. If it works, {hint}"
+            )
+        } else {
+            hint
+        };
         return Some(Condition::new(health, reason, why, hint));
     }
     if !context.joined {

@@ -8,6 +8,7 @@ use weft_proto::api::reason::Property;
 use weft_proto::api::{Condition, ConsensusStatus, Health, IpamStatus, Reason};
 
 use crate::context::NodeContext;
+use crate::first_cause::refer_to_first_cause;
 use crate::rejections::{self, recent_rejection};
 use crate::{cluster, supply};
 
@@ -37,6 +38,7 @@ pub fn evaluate(
     // Two components may have reported the same full disk.
     let mut full = false;
     all.retain(|c| c.reason != Reason::StateDirUnwritable || !std::mem::replace(&mut full, true));
+    refer_to_first_cause(&mut all, context.isolated);
     let not_joined = all.iter().any(|c| c.reason.has(Property::Outside));
     // A condition that prevents joining ranks as high as not having joined.
     let weight = |c: &Condition| match c.health {

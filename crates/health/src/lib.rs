@@ -10,6 +10,7 @@ mod cluster;
 mod context;
 pub mod disk_space;
 mod evaluate;
+mod first_cause;
 mod history;
 mod members;
 mod raised;

@@ -4,6 +4,9 @@
 const UNAUTHORIZED_MESSAGE: &str = "the API server rejects this agent's credentials: its certificate or token has expired or is \
      invalid";
 
+/// Precedes the error of an endpoint that was tried because the configured address is unreachable.
+pub(crate) const FALLBACK_LABEL: &str = "fallback endpoint";
+
 /// Returns a hint for a failed request, if the fix is something other than restoring the API
 /// server. `why` is the error's text, because that is all that watches and the status keep.
 pub fn hint_for_error(why: &str) -> Option<&'static str> {
@@ -17,7 +20,14 @@ pub fn hint_for_error(why: &str) -> Option<&'static str> {
     if validity_errors.iter().any(|phrase| why.contains(phrase)) {
         return Some("check this node's clock (`date`), then the API server's certificate");
     }
-    if why.contains("certificate not valid for name") {
+    let is_wrong_name = why.contains("certificate not valid for name");
+    if is_wrong_name && why.contains(FALLBACK_LABEL) {
+        return Some(
+            "nothing answers at the configured address, and the API server's certificate does not \
+             list it: correct KUBE_APISERVER. `kubectl cluster-info` shows the address",
+        );
+    }
+    if is_wrong_name {
         return Some(
             "set KUBE_APISERVER to an address that the API server's certificate lists, or add \
              this address to the certificate (kubeadm: certSANs; k3s: --tls-san)",
@@ -91,7 +101,7 @@ impl KubeError {
 }
 
 /// Returns true if no connection could be established.
-fn is_connect_failure(error: &(dyn std::error::Error + 'static)) -> bool {
+pub(crate) fn is_connect_failure(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     causes.any(<dyn std::error::Error>::is::<NoConnection>)
 }

@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tower::{BoxError, Service};
 
-use super::error::NoConnection;
+use super::error::{FALLBACK_LABEL, NoConnection};
 use super::json_filter::JsonFilter;
 use super::outage::{OutageEndSignal, Outages};
 use super::{error, retry_after, timing};
@@ -160,6 +160,8 @@ pub(crate) struct Connectivity {
     server: String,
     selector: Arc<Mutex<EndpointSelector>>,
     reached: Arc<Mutex<Reached>>,
+    /// Why the last attempt to connect to the configured address has failed.
+    configured_failure: Arc<Mutex<Option<String>>>,
     outages: Arc<Outages>,
     resolver: DnsResolver,
 }
@@ -171,6 +173,7 @@ impl Connectivity {
             server: server.to_owned(),
             selector: Arc::default(),
             reached: Arc::default(),
+            configured_failure: Arc::default(),
             outages: Arc::default(),
             resolver: DnsResolver::default(),
         }
@@ -243,6 +246,19 @@ impl Connectivity {
         *reached = through.max(*reached);
     }
 
+    /// Puts the configured address's failure in front of a failed TLS handshake with a fallback endpoint,
+    /// which would otherwise hide it.
+    fn explain_failure(&self, failure: legacy::Error) -> BoxError {
+        let is_handshake = failure.is_connect() && !error::is_connect_failure(&failure);
+        let Some(endpoint) = self.active_endpoint().filter(|_| is_handshake) else {
+            return failure.into();
+        };
+        let first = lock(&self.configured_failure).clone();
+        let first = first.unwrap_or_else(|| "no answer from the configured address".to_owned());
+        let second = error::format_error_chain(&failure);
+        format!("{first}; {FALLBACK_LABEL} {endpoint}: {second}").into()
+    }
+
     /// Records that a request got no response in time.
     pub(crate) fn record_no_response(&self) {
         self.outages.record(None);
@@ -261,6 +277,9 @@ impl Connectivity {
         selector.record_connected(target, Instant::now(), rand::random());
         let now = selector.active.map(|via| via.endpoint);
         drop(selector);
+        if now.is_none() {
+            *lock(&self.configured_failure) = None;
+        }
         match (before, now) {
             (None, Some(endpoint)) => tracing::warn!(
                 server = self.server, %endpoint,
@@ -343,9 +362,12 @@ impl Connector {
                         self.connectivity.record_connected(target);
                         return Ok(stream);
                     }
-                    Some(Ok((Endpoint::Configured, Err(why)))) => failures.push(why),
+                    Some(Ok((Endpoint::Configured, Err(why)))) => {
+                        *lock(&self.connectivity.configured_failure) = Some(why.clone());
+                        failures.push(why);
+                    }
                     Some(Ok((Endpoint::Listed(endpoint), Err(why)))) => {
-                        failures.push(format!("fallback endpoint {endpoint}: {why}"));
+                        failures.push(format!("{FALLBACK_LABEL} {endpoint}: {why}"));
                     }
                     Some(Err(e)) => failures.push(e.to_string()),
                     None => return Err(NoConnection(failures.join("; "))),
@@ -428,7 +450,8 @@ where
         Box::pin(async move {
             let response = response.await;
             connectivity.outages.record(response.as_ref().ok().map(hyper::Response::status));
-            let response = response?.map(Answer::new);
+            let response =
+                response.map_err(|it| connectivity.explain_failure(it))?.map(Answer::new);
             let status = response.status();
             if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
                 if let Some(connection) = captured.connection_metadata().as_ref() {

@@ -34,6 +34,17 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Describes the error of a socket. The kernel reports a packet that netfilter drops as `EPERM`, which
+    /// would look like a missing capability.
+    pub fn from_error(error: &io::Error) -> Self {
+        if error.raw_os_error() == Some(nix::libc::EPERM) {
+            let why =
+                "the node's own rules reject it, as they do if a Service has no ready endpoints";
+            return Self::Failed(why.to_owned());
+        }
+        Self::Failed(error.to_string())
+    }
+
     /// Returns true if packets got through in both directions.
     pub fn is_reachable(&self) -> bool {
         matches!(self, Self::Open(_) | Self::Closed(_))
@@ -119,7 +130,7 @@ async fn connect_within(
     let attempt = async { connect_once(socket?, to).await };
     match tokio::time::timeout(timeout, attempt).await {
         Ok(Ok(outcome)) => outcome,
-        Ok(Err(error)) => Outcome::Failed(error.to_string()),
+        Ok(Err(error)) => Outcome::from_error(&error),
         Err(_) => Outcome::TimedOut,
     }
 }
