@@ -131,7 +131,7 @@ impl Kube {
     }
 
     /// Returns the endpoints that `node` chooses from, or else those that any node may choose.
-    async fn find_backends(
+    pub(super) async fn find_backends(
         &self,
         service: &Service,
         port: &Port,

@@ -6,6 +6,7 @@
 pub mod backends;
 mod catalog;
 mod cidrs;
+pub mod dns;
 mod list;
 pub mod names;
 pub mod nat;
