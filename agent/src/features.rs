@@ -107,7 +107,7 @@ impl Feature for Canary {
     }
 
     fn conditions(&self) -> Vec<Condition> {
-        self.condition().into_iter().collect()
+        Self::conditions(self)
     }
 }
 

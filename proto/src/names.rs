@@ -18,6 +18,8 @@ pub const PROBE_PORT: u16 = 6785;
 pub const CANARY_PORTS: RangeInclusive<u16> = 62_000..=63_499;
 /// Source ports of the canary's retries.
 pub const CANARY_RETRY_PORTS: RangeInclusive<u16> = 63_500..=64_999;
+/// All ports that the canary uses. Its short-lived listeners have one of them too.
+pub const ALL_CANARY_PORTS: RangeInclusive<u16> = *CANARY_PORTS.start()..=*CANARY_RETRY_PORTS.end();
 /// The TCP discard port. Nodes and pods rarely listen on it, so their kernel replies with a reset.
 pub const CLOSED_PORT: u16 = 9;
 /// UDP port of WireGuard between the nodes.

@@ -56,7 +56,7 @@ impl Wiring {
             policy: pods.policy.clone(),
             features,
             readiness,
-            rollout: RolloutGate::open(&self.config, self.kube(), self.consensus.clone()),
+            rollout: RolloutGate::open(self.config.clone(), self.kube(), self.consensus.clone()),
             stalled_since: Mutex::default(),
         });
         serve_peer_queries(&self.mesh, Arc::downgrade(&reporter) as Weak<dyn MeshAgent>);

@@ -80,6 +80,7 @@ impl Wiring {
             dataplane: self.dataplane.clone(),
             monitor: overlay.monitor.clone(),
             kube: self.kube(),
+            policy: self.policy.clone(),
             virtual_ips,
             is_migrating: self.previous_cni.is_some(),
         };

@@ -42,14 +42,23 @@ function podTable({ pods: all, error }, search) {
   ];
 }
 
+const CANARY_MARKS = /** @type {const} */ ({
+  verified: "ok",
+  untested: "unknown",
+  retrying: "unknown",
+  lossy: "failing",
+  failing: "failing",
+});
+
 /** @param {NonNullable<NodeReport["canary"]>} canary */
-function canaryTable({ idle_reason, results }) {
+function canaryTable({ idle_reason, results, more_results = [] }) {
   if (idle_reason) return mutedText(`Not measuring: ${idle_reason}.`);
-  const rows = results.map(({ path, peer, family, protocol, state, location }) => [
+  const all = [...results, ...more_results];
+  const rows = all.map(({ path, peer, family, protocol, state, location }) => [
     peer ? `${path} ${peer}` : path,
     `${protocol.toUpperCase()} over IP${family}`,
     [
-      mark(state === "verified" ? "ok" : state === "failing" ? "failing" : "unknown", state),
+      mark(CANARY_MARKS[state], state),
       location && h("small", {}, location.message),
     ],
   ]);

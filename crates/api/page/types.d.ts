@@ -88,23 +88,22 @@ export interface PolicyDirection {
   refused: number;
 }
 
+export interface CanaryResult {
+  path: string;
+  peer?: string;
+  family: string;
+  protocol: string;
+  state: "verified" | "untested" | "retrying" | "lossy" | "failing";
+  location?: { message: string };
+}
+
 /** If the node does not respond, it has `error` instead of `summary` and `paths`. */
 export interface NodeReport {
   error?: string;
   summary?: { version: string; uptime_s: number; conditions: Condition[] };
   underlay: string[];
   paths?: Path[];
-  canary?: {
-    idle_reason?: string;
-    results: {
-      path: string;
-      peer?: string;
-      family: string;
-      protocol: string;
-      state: "verified" | "untested" | "retrying" | "failing";
-      location?: { message: string };
-    }[];
-  };
+  canary?: { idle_reason?: string; results: CanaryResult[]; more_results?: CanaryResult[] };
   pods: {
     name: string;
     addresses: string[];

@@ -1,6 +1,6 @@
 //! The value of `CANARY_SKIP`.
 
-use weft_proto::api::canary::{CanaryCheck, PodPath};
+use weft_proto::api::canary::{CanaryCheck, PodPath, Transport};
 
 use crate::shown::Shown;
 use crate::value::escape_excerpt;
@@ -25,6 +25,19 @@ impl SkippedChecks {
 
     /// Returns true if the operator has exempted this check.
     pub fn contains(&self, check: &CanaryCheck) -> bool {
+        let prerequisite = |path: &PodPath| {
+            // The check of the API server's Service stands for all Services, and exists only for TCP.
+            let protocol = if *path == PodPath::Service { Transport::Tcp } else { check.protocol };
+            CanaryCheck { path: *path, peer: None, family: check.family, protocol }
+        };
+        // For the host's connections to another node, the tunnel is a prerequisite too.
+        let crosses_tunnel = check.path == PodPath::FromHost && check.peer.is_some();
+        let paths = check.path.prerequisites().iter();
+        let mut paths = paths.chain(crosses_tunnel.then_some(&PodPath::ToNode));
+        self.matches(check) || paths.any(|path| self.matches(&prerequisite(path)))
+    }
+
+    fn matches(&self, check: &CanaryCheck) -> bool {
         self.0.iter().any(|item| item.iter().all(|label| check.labels().contains(label)))
     }
 }
@@ -50,7 +63,6 @@ impl Shown for SkippedChecks {
 #[cfg(test)]
 mod tests {
     use weft_proto::Family;
-    use weft_proto::api::canary::Transport;
 
     use super::*;
 
@@ -65,5 +77,24 @@ mod tests {
         for text in ["off", "local", "egress/tcp", "egress/ipv6,service/udp"] {
             assert!(!skips(text), "{text}");
         }
+    }
+
+    #[test]
+    fn the_exemption_of_a_path_covers_the_paths_that_depend_on_it() {
+        let skips = |text: &str, path, protocol| {
+            let check = CanaryCheck { path, peer: Some("n2".into()), family: Family::V4, protocol };
+            SkippedChecks::parse(text).unwrap().contains(&check)
+        };
+        for text in ["dns", "service", "service/ipv4/tcp", "to-node/udp", "local"] {
+            assert!(skips(text, PodPath::Dns, Transport::Udp), "{text}");
+        }
+        for text in ["egress", "service/ipv6", "to-node/tcp"] {
+            assert!(!skips(text, PodPath::Dns, Transport::Udp), "{text}");
+        }
+        for path in [PodPath::FromHost, PodPath::Offload] {
+            assert!(skips("to-node", path, Transport::Tcp));
+            assert!(!skips("dns,service", path, Transport::Tcp));
+        }
+        assert!(!skips("dns", PodPath::Service, Transport::Tcp));
     }
 }

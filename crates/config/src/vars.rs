@@ -447,7 +447,8 @@ pub const VARS: &[Var] = &[
         DATA_PLANE,
         "CANARY_SKIP",
         "",
-        "all, or a list of local, to-node, from-node, service, egress, default-route and virtual-ip",
+        "all, or a list of local, to-node, from-node, from-host, to-host, offload, service, dns, \
+         egress, default-route and virtual-ip",
     )
     .words(&["off", "all"])
     .example("egress/udp,service")

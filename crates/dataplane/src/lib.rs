@@ -64,7 +64,7 @@ pub(crate) use apply::{MAX_BATCH_SIZE, OpError, send_batch};
 pub use cleanup::{HostAddress, cleanup, global_addresses, list_attachments, overlaps};
 pub use error::{DataplaneError, netlink_error};
 pub use fastpath::{FlowBytes, FlowHistory, FlowKey, Flows};
-pub use firewall::canary::{SINK_SET, is_canary_client, read_sink, sink_address};
+pub use firewall::canary::{SINK_SET, canary_client, is_canary_client, read_sink, sink_address};
 pub use firewall::egress::{FIRST_UNPRIVILEGED_PORT, longest_free_range};
 pub use firewall::egress_guard::EgressGuard;
 pub use firewall::fast_path::FastPathScope;

@@ -17,7 +17,7 @@ pub fn reencode_request(json: &[u8]) -> Option<Vec<u8>> {
     let request = serde_json::from_slice(json).ok()?;
     if let Request::TestSend(plan) = &request {
         plan.validate(|ip| matches!(ip, std::net::IpAddr::V4(ip) if ip.octets()[0] == 10)).ok()?;
-        let _ = dns::encode_query(&plan.name);
+        let _ = crate::dns_message::encode_query(&plan.name);
     }
     serde_json::to_vec(&request).ok()
 }

@@ -11,6 +11,7 @@
 pub mod canary;
 pub mod capture;
 pub mod destination;
+mod dns_message;
 mod explain;
 pub mod firewall;
 pub mod flows;

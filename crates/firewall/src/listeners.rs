@@ -18,6 +18,7 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_nftables::batch::ignore_enoent;
 use weft_nftables::read::{Criterion, End, ParsedRule, Scope, for_each_rule};
+use weft_proto::names::ALL_CANARY_PORTS;
 use weft_proto::{Family, ports};
 
 /// The state column in `/proc/net` of a listening TCP socket, and of an unconnected UDP socket.
@@ -47,6 +48,14 @@ pub(crate) struct Socket {
     inode: u64,
 }
 
+impl Socket {
+    /// Returns true for a TCP socket like those that the canary opens for a few seconds in each round.
+    fn is_canary_listener(&self) -> bool {
+        let Self { address, uid, .. } = self;
+        *uid == 0 && !address.ip().is_unspecified() && ALL_CANARY_PORTS.contains(&address.port())
+    }
+}
+
 /// Returns the listening TCP sockets, or the unconnected UDP sockets.
 pub(crate) fn read_sockets(protocol: u8) -> Vec<Socket> {
     let (table, state) =
@@ -60,6 +69,7 @@ pub(crate) fn read_sockets(protocol: u8) -> Vec<Socket> {
         for line in BufReader::new(file).lines().skip(1).map_while(Result::ok) {
             match parse_socket(&line, state) {
                 Some(socket) if socket.address.ip().is_loopback() => {}
+                Some(socket) if protocol == IPPROTO_TCP && socket.is_canary_listener() => {}
                 Some(socket) => sockets.push(socket),
                 // The listeners precede the connections, of which there can be a million.
                 None if protocol == IPPROTO_TCP => break,

@@ -1,9 +1,9 @@
-//! Renders the canary's section of the status, and its metric.
+//! Renders the canary's section of the status, and its metrics.
 
 use std::collections::BTreeMap;
 
 use weft_host::text::sanitize;
-use weft_proto::api::canary::{CanaryCheck, CanaryResult, CanaryStatus, CheckState};
+use weft_proto::api::canary::{Attempts, CanaryCheck, CanaryResult, CanaryStatus, CheckState};
 
 use crate::metrics_writer::{MetricsWriter, flag};
 
@@ -43,6 +43,7 @@ pub fn summary_lines(status: &CanaryStatus) -> Vec<String> {
     };
     let states = [
         (CheckState::Failing, "FAILING"),
+        (CheckState::Lossy, "LOSSY"),
         (CheckState::Retrying, "retrying"),
         (CheckState::Verified, "verified"),
         (CheckState::Untested, "not tested"),
@@ -51,22 +52,60 @@ pub fn summary_lines(status: &CanaryStatus) -> Vec<String> {
 }
 
 pub(crate) fn write_metrics(out: &mut MetricsWriter, status: &CanaryStatus) {
-    let mut is_up = BTreeMap::new();
+    let is_down = |result: &CanaryResult| Some(flag(result.state == CheckState::Failing));
+    write_gauge(
+        out,
+        "weft_canary_path_up",
+        "0 if the canary's new connections fail on this path. Untested paths have no sample.",
+        worst_by_labels(status, is_down).into_iter().map(|(labels, down)| (labels, 1.0 - down)),
+    );
+    let loss = |result: &CanaryResult| {
+        let Attempts { sent, lost, .. } = result.attempts?;
+        Some(f64::from(lost) / f64::from(sent.max(1)))
+    };
+    write_gauge(
+        out,
+        "weft_canary_loss_ratio",
+        "Share of the canary's recent connections on this path whose first packet got no answer.",
+        worst_by_labels(status, loss),
+    );
+    let rtt = |result: &CanaryResult| Some(f64::from(result.attempts?.rtt_us?) / 1e6);
+    write_gauge(
+        out,
+        "weft_canary_rtt_seconds",
+        "Median time until the canary's recent connections on this path got an answer.",
+        worst_by_labels(status, rtt),
+    );
+}
+
+/// The names of a check's path, family and protocol.
+type Labels = [&'static str; 3];
+
+/// Returns the highest value among the tested checks that differ only in their peer.
+fn worst_by_labels(
+    status: &CanaryStatus,
+    value_of: impl Fn(&CanaryResult) -> Option<f64>,
+) -> BTreeMap<Labels, f64> {
+    let mut worst = BTreeMap::new();
     for result in status.results.iter().filter(|result| result.state != CheckState::Untested) {
-        *is_up.entry(result.check.labels()).or_insert(true) &= result.state != CheckState::Failing;
+        if let Some(value) = value_of(result) {
+            let highest: &mut f64 = worst.entry(result.check.labels()).or_default();
+            *highest = highest.max(value);
+        }
     }
-    if is_up.is_empty() {
-        return;
-    }
-    let name = "weft_canary_path_up";
-    let help =
-        "0 if the canary's new connections fail on this path. Untested paths have no sample.";
-    out.header(name, "gauge", help);
-    for ([path, family, protocol], is_up) in is_up {
-        out.sample(
-            name,
-            &[("path", path), ("family", family), ("protocol", protocol)],
-            flag(is_up),
-        );
+    worst
+}
+
+fn write_gauge(
+    out: &mut MetricsWriter,
+    name: &str,
+    help: &str,
+    samples: impl IntoIterator<Item = (Labels, f64)>,
+) {
+    for (index, ([path, family, protocol], value)) in samples.into_iter().enumerate() {
+        if index == 0 {
+            out.header(name, "gauge", help);
+        }
+        out.sample(name, &[("path", path), ("family", family), ("protocol", protocol)], value);
     }
 }

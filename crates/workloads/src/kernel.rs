@@ -10,6 +10,7 @@ use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use weft_kube::services::nat::DNS_PORT;
 use weft_netlink::codec::{be16, ip};
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
@@ -24,7 +25,7 @@ use weft_nftables::types::{IPV4, IPV6, PORT, PROTO};
 use weft_policy::nflog::protocol_name;
 use weft_policy::state::Protocol;
 use weft_proto::Family;
-use weft_proto::names::POD_GROUP;
+use weft_proto::names::{ALL_CANARY_PORTS, POD_GROUP};
 
 use crate::observation::Observation;
 use crate::record::{Activity, Record};
@@ -158,6 +159,12 @@ fn set_specs(family: Family) -> Vec<SetSpec> {
 fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
     let (rule, from_pod) = (Rule::default, || Rule::default().iif_group(POD_GROUP).goto("pod"));
     let cidrs = || pod_cidrs.iter().copied().filter(|it| Family::of_net(it) == family);
+    // A client's own node records its queries, so it cannot hide them with such a source port.
+    let canary_queries = cidrs().map(|it| {
+        let query = rule().dport(DNS_PORT, DNS_PORT).l4proto(IPPROTO_UDP).source(it);
+        let query = query.min_sport(*ALL_CANARY_PORTS.start()).max_sport(*ALL_CANARY_PORTS.end());
+        query.not_iif_group(POD_GROUP).verdict(NF_ACCEPT, None)
+    });
     let requests = cidrs().map(|it| rule().source(it).goto(INTERNAL.requests));
     let replies = cidrs().map(|it| rule().destination(it).goto(INTERNAL.replies));
     let mut chains = vec![
@@ -177,6 +184,7 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
             "request",
             [rule().tcp_not_syn().verdict(NF_ACCEPT, None), record_dialed_address(family)]
                 .into_iter()
+                .chain(canary_queries)
                 .chain(requests)
                 .chain([rule().goto(EXTERNAL.requests)]),
         ),

@@ -20,6 +20,53 @@ pub struct CanaryStatus {
     pub results: Vec<CanaryResult>,
 }
 
+/// Serializes a [`CanaryStatus`] for another node. An agent rejects a whole message for one path or state that
+/// it does not know, so the later ones have a field of their own.
+pub mod between_nodes {
+    use serde::{Deserializer, Serializer};
+
+    use super::*;
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Message {
+        addresses: Vec<IpAddr>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        idle_reason: Option<String>,
+        results: Vec<CanaryResult>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        more_results: Vec<CanaryResult>,
+    }
+
+    /// Writes the status.
+    pub fn serialize<S: Serializer>(
+        status: &Option<CanaryStatus>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let split = |CanaryStatus { addresses, idle_reason, results }| {
+            let is_known_to_all = |result: &CanaryResult| {
+                result.check.path.prerequisites().is_empty() && result.state != CheckState::Lossy
+            };
+            let (results, more_results) = results.into_iter().partition(is_known_to_all);
+            Message { addresses, idle_reason, results, more_results }
+        };
+        status.clone().map(split).serialize(serializer)
+    }
+
+    /// Reads the status.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<CanaryStatus>, D::Error> {
+        let merge = |Message { addresses, idle_reason, mut results, more_results }| {
+            for result in more_results {
+                results.insert(results.partition_point(|it| it.check < result.check), result);
+            }
+            CanaryStatus { addresses, idle_reason, results }
+        };
+        Ok(Option::deserialize(deserializer)?.map(merge))
+    }
+}
+
 /// A path that the connections of pods take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -30,8 +77,16 @@ pub enum PodPath {
     ToNode,
     /// From a pod on another node.
     FromNode,
+    /// From a socket of the host to a pod, as the kubelet's probes and the calls of webhooks.
+    FromHost,
+    /// To a socket of the pod's own node.
+    ToHost,
+    /// Data that passes checksum and segmentation offload on its way to another node.
+    Offload,
     /// To the ClusterIP of the API server.
     Service,
+    /// To the cluster's DNS Service, or to the node-local DNS cache.
+    Dns,
     /// Through SNAT, to the underlay address of another node.
     Egress,
     /// Along the default route, as far as the postrouting hook.
@@ -42,11 +97,15 @@ pub enum PodPath {
 
 impl PodPath {
     /// All paths.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 11] = [
         Self::Local,
         Self::ToNode,
         Self::FromNode,
+        Self::FromHost,
+        Self::ToHost,
+        Self::Offload,
         Self::Service,
+        Self::Dns,
         Self::Egress,
         Self::DefaultRoute,
         Self::VirtualIp,
@@ -58,10 +117,25 @@ impl PodPath {
             Self::Local => "local",
             Self::ToNode => "to-node",
             Self::FromNode => "from-node",
+            Self::FromHost => "from-host",
+            Self::ToHost => "to-host",
+            Self::Offload => "offload",
             Self::Service => "service",
+            Self::Dns => "dns",
             Self::Egress => "egress",
             Self::DefaultRoute => "default-route",
             Self::VirtualIp => "virtual-ip",
+        }
+    }
+
+    /// Returns the paths whose exemption in `CANARY_SKIP` also exempts this one. The paths that the first
+    /// version of the canary had have none.
+    pub const fn prerequisites(self) -> &'static [Self] {
+        match self {
+            Self::FromHost | Self::ToHost => &[Self::Local],
+            Self::Offload => &[Self::Local, Self::ToNode, Self::ToHost],
+            Self::Dns => &[Self::Local, Self::ToNode, Self::Service],
+            _ => &[],
         }
     }
 }
@@ -110,7 +184,12 @@ impl CanaryCheck {
             PodPath::Local => "within the node".to_owned(),
             PodPath::ToNode => format!("to pods on {peer}"),
             PodPath::FromNode => format!("from pods on {peer}"),
+            PodPath::FromHost if self.peer.is_some() => format!("from the host to pods on {peer}"),
+            PodPath::FromHost => "from the host to its pods".to_owned(),
+            PodPath::ToHost => "to the host".to_owned(),
+            PodPath::Offload => format!("with offloaded packets to {peer}"),
             PodPath::Service => "to the API server's Service".to_owned(),
+            PodPath::Dns => "to the cluster's DNS".to_owned(),
             PodPath::Egress => "out through SNAT".to_owned(),
             PodPath::DefaultRoute => "along the default route".to_owned(),
             PodPath::VirtualIp => format!("through a virtual IP to pods on {peer}"),
@@ -135,6 +214,8 @@ pub enum CheckState {
     Untested,
     /// There was no answer, and the canary is trying again.
     Retrying,
+    /// Some of the recent connections have failed.
+    Lossy,
     /// All recent connections have failed.
     Failing,
 }
@@ -150,6 +231,20 @@ pub struct CanaryResult {
     /// Where the packets are lost. Of several checks that fail together, only the first is traced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub location: Option<LossLocation>,
+    /// The recent first attempts, on the paths where they are counted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempts: Option<Attempts>,
+}
+
+/// The first packets of a check's recent connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Attempts {
+    /// Number of connections.
+    pub sent: u32,
+    /// Number of those whose first packet got no answer.
+    pub lost: u32,
+    /// The median RTT of the others, in microseconds.
+    pub rtt_us: Option<u32>,
 }
 
 /// Where a packet was lost.
@@ -157,6 +252,6 @@ pub struct CanaryResult {
 pub struct LossLocation {
     /// Names the node, and the rule or the last point where the packet was seen.
     pub message: String,
-    /// What to do next. Commands are enclosed in backticks, and change nothing.
+    /// What to do next. Commands are enclosed in backticks, and are safe to run.
     pub hint: String,
 }

@@ -167,7 +167,11 @@ pub struct NodeReport {
     /// The node's pods. Empty unless requested.
     pub pods: Vec<Pod>,
     /// What the node's canary has measured. Absent unless the pods are requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "super::canary::between_nodes"
+    )]
     pub canary: Option<super::canary::CanaryStatus>,
 }
 

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use weft_dataplane::{SINK_SET, sink_address};
+use weft_dataplane::{SINK_SET, canary_client};
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
 use weft_proto::names::{CANARY_VETH, PROBE_PORT, VXLAN};
@@ -17,7 +17,7 @@ fn to_probe_port() -> Rule {
 
 impl RuleBuilder<'_> {
     fn canary_client(&self) -> IpAddr {
-        sink_address(self.family).ip()
+        canary_client(self.family)
     }
 
     /// Matches a probe that arrives on an interface with this prefix.

@@ -30,19 +30,28 @@ pub(super) fn sink_set() -> SetSpec {
 
 /// Returns the destination of the probes that the sink drops before they leave the host.
 ///
-/// The addresses belong to no host (RFC 7526 and RFC 9637). Unlike private addresses, they are not among
-/// those that VPN clients and transparent proxies usually exempt.
+/// It stands for the internet, so it must be an ordinary public address: VPN clients exempt private ones,
+/// and bogon filters drop reserved ones. These are the addresses of a.root-servers.net.
 pub fn sink_address(family: Family) -> SocketAddr {
     let address: IpAddr = match family {
-        Family::V4 => Ipv4Addr::new(192, 88, 99, 254).into(),
-        Family::V6 => Ipv6Addr::new(0x3fff, 0xfff, 0, 0, 0, 0, 0, 1).into(),
+        Family::V4 => Ipv4Addr::new(198, 41, 0, 4).into(),
+        Family::V6 => Ipv6Addr::new(0x2001, 0x503, 0xba3e, 0, 0, 0, 2, 0x30).into(),
     };
     SocketAddr::new(address, HTTPS_PORT)
 }
 
-/// Returns true for the address from which the canary tests virtual IPs, as an external client would.
+/// Returns the address from which the canary tests virtual IPs, as an external client would. The load
+/// balancer drops the replies to it, so it must belong to no host (RFC 7526 and RFC 9637).
+pub fn canary_client(family: Family) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::new(192, 88, 99, 254).into(),
+        Family::V6 => Ipv6Addr::new(0x3fff, 0xfff, 0, 0, 0, 0, 0, 1).into(),
+    }
+}
+
+/// Returns true for the addresses of [`canary_client`].
 pub fn is_canary_client(address: IpAddr) -> bool {
-    address == sink_address(Family::of(address)).ip()
+    address == canary_client(Family::of(address))
 }
 
 /// Returns the source ports of the probes that have reached a table's sink within the last two seconds.

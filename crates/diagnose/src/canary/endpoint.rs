@@ -13,7 +13,6 @@ use weft_dataplane::{canary_link, is_canary_client};
 use weft_host::{lock, machine};
 use weft_netlink::conntrack::Tuple;
 use weft_netlink::packet_socket::PacketSender;
-use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS};
 
 use super::packet::Probe;
 use super::socket::CanarySocket;
@@ -40,11 +39,10 @@ impl Wiring {
 pub(crate) struct RecentAddresses(Arc<Mutex<VecDeque<IpAddr>>>);
 
 impl RecentAddresses {
-    /// Returns true if a connection with this original tuple is from or to the canary.
-    pub(crate) fn is_probe(&self, Tuple { source, destination, .. }: &Tuple) -> bool {
-        [CANARY_PORTS, CANARY_RETRY_PORTS].iter().any(|ports| ports.contains(&source.port()))
-            && (is_canary_client(source.ip())
-                || lock(&self.0).iter().any(|it| [source.ip(), destination.ip()].contains(it)))
+    /// Returns true if a connection with this original tuple has one of the canary's addresses.
+    pub(crate) fn is_involved_in(&self, Tuple { source, destination, .. }: &Tuple) -> bool {
+        is_canary_client(source.ip())
+            || lock(&self.0).iter().any(|it| [source.ip(), destination.ip()].contains(it))
     }
 
     fn add(&self, addresses: &[IpAddr]) {

@@ -1,13 +1,19 @@
 //! Tells from the nftables trace events of a probe where a node loses it. Performs no I/O.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 use weft_dataplane::is_canary_client;
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::render::is_weft_table;
 use weft_proto::api::canary::LossLocation;
+use weft_proto::names::{BRIDGE, WIREGUARD};
 
 use super::packet::{Probe, is_sink};
 use crate::nftrace::Event;
+
+/// How a message refers to the tunnel packet around a probe or its reply.
+const VXLAN_SUBJECT: &str = "its VXLAN packet";
 
 /// How much a trace on one node says about a loss, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,6 +48,10 @@ pub(super) trait HostRules {
     /// Describes the routing rule or route that discards the packet in an event. With `is_routed`, it
     /// describes instead the routing rule that selects another program's table.
     fn routing_rule(&mut self, event: &Event, is_routed: bool) -> Option<String>;
+    /// Returns true if the host has a route to this address.
+    fn has_route(&mut self, address: IpAddr) -> bool;
+    /// Returns true if the host has this address on this interface.
+    fn has_address(&mut self, device: &str, address: IpAddr) -> bool;
 }
 
 /// Which of a probe's frames a capture has seen on the uplink.
@@ -57,6 +67,7 @@ pub(super) struct Explainer<'a> {
     pub probe: Probe,
     /// Whether DNAT is expected.
     pub is_service: bool,
+    pub vxlan_port: u16,
     pub wire: Option<WireFrames>,
     pub rules: &'a mut dyn HostRules,
 }
@@ -82,7 +93,17 @@ impl Explainer<'_> {
             last = self.explain_wire(packets).or(last);
         }
         last.unwrap_or_else(|| {
-            let node = self.node;
+            let (node, Probe { from, to, method, .. }) = (self.node, self.probe);
+            if method.uses_host_socket() {
+                return Finding::new(
+                    Evidence::Nothing,
+                    format!("on {node}, it does not reach the output hook"),
+                    format!(
+                        "look for a routing rule on {node}: `ip route get {} from {from}; ip rule`",
+                        to.ip()
+                    ),
+                );
+            }
             Finding::new(
                 Evidence::Nothing,
                 format!("on {node}, it is lost before the prerouting hook"),
@@ -122,12 +143,11 @@ impl Explainer<'_> {
         let probe = self.probe;
         let first = events.first()?;
         let is_request = first.destination() == Some(probe.to);
-        let subject = match first.addresses? {
+        let (_, receiver) = first.addresses?;
+        let subject = match first.port {
             _ if is_request => "it",
-            (from, to) if from == probe.to.ip() || to == probe.from || self.is_service => {
-                "its reply"
-            }
-            _ => "its VXLAN packet",
+            Some(port) if port == self.vxlan_port && receiver != probe.from => VXLAN_SUBJECT,
+            _ => "its reply",
         };
         let is_translated = |event: &Event| event.destination().is_some_and(|to| to != probe.to);
         if let Some(at) =
@@ -135,9 +155,11 @@ impl Explainer<'_> {
             && let Some(rule) = events[..at].last().filter(|event| event.rule.is_some())
             && !self.is_forwarded_by(rule)
         {
-            return Some(
-                self.blame(rule, &format!("redirects it to {}", events[at].destination()?)),
-            );
+            return Some(self.blame(
+                events,
+                rule,
+                &format!("redirects it to {}", events[at].destination()?),
+            ));
         }
         if let Some(rule) = events.iter().find(|it| ["drop", "stolen"].contains(&it.verdict)) {
             if self.is_forwarded_by(rule) {
@@ -148,7 +170,7 @@ impl Explainer<'_> {
                     format!("look at `agent status load-balancer; ip rule; ip route` on {node}"),
                 ));
             }
-            return Some(self.blame(rule, &format!("drops {subject}")));
+            return Some(self.blame(events, rule, &format!("drops {subject}")));
         }
         self.explain_route(events, subject)
     }
@@ -167,8 +189,8 @@ impl Explainer<'_> {
         let reached = |stage: Stage| events.iter().find(|event| event.is_in_tap(stage));
         let (leaving, delivered) = (reached(Stage::TapLeaving), reached(Stage::TapDelivered));
         let is_routed = delivered.is_some() || events.iter().any(|event| event.oif.is_some());
-        let routing =
-            reached(Stage::TapRouting).and_then(|event| self.rules.routing_rule(event, is_routed));
+        let before_routing = reached(Stage::TapRouting).or_else(|| reached(Stage::TapMade));
+        let routing = before_routing.and_then(|event| self.rules.routing_rule(event, is_routed));
         let ip = if headers.addresses?.1.is_ipv6() { "ip -6" } else { "ip" };
         let routing_hint = format!(
             "exempt the pod CIDR from that rule. On {node}, `{ip} rule; {ip} route show table all` shows it"
@@ -177,7 +199,33 @@ impl Explainer<'_> {
             let message = format!("on {node}, {rule} discards {subject}");
             return Some(Finding::new(Evidence::Rule, message, routing_hint));
         }
-        let (evidence, place, hint) = match (leaving.and_then(|it| it.oif.as_ref()), delivered) {
+        let device = leaving.and_then(|event| event.oif.as_ref());
+        if let Some((rule, device)) = routing.as_ref().zip(device)
+            && subject == VXLAN_SUBJECT
+            && device != WIREGUARD
+            && !self.rules.has_address(device, headers.addresses?.0)
+        {
+            let peer = headers.addresses?.1;
+            return Some(Finding::new(
+                Evidence::Rule,
+                format!("on {node}, {rule} diverts {subject} for {peer} into {device}"),
+                format!(
+                    "stop the VPN behind {device} from routing the nodes' subnet, or check that it reaches \
+                     {peer}. On {node}, `{ip} rule; {ip} route get {peer}` shows the route"
+                ),
+            ));
+        }
+        if !is_routed && before_routing.is_some() && !self.rules.has_route(headers.addresses?.1) {
+            let to = headers.addresses?.1;
+            return Some(Finding::new(
+                Evidence::Node,
+                format!("{node} has no route to {to} for {subject}"),
+                format!(
+                    "give {node} a route to that address. There, `{ip} route` lists the routes"
+                ),
+            ));
+        }
+        let (evidence, place, hint) = match (device, delivered) {
             (Some(device), _)
                 if (self.probe.needs_snat || is_sink(self.probe.to))
                     && headers.addresses?.0 == self.probe.from =>
@@ -234,7 +282,8 @@ impl Explainer<'_> {
         })
     }
 
-    fn blame(&mut self, event: &Event, action: &str) -> Finding {
+    /// Names the rule of `event`, which is one of a packet's `events`.
+    fn blame(&mut self, events: &[Event], event: &Event, action: &str) -> Finding {
         let node = self.node;
         let text = self.rules.nftables_rule(event).map(|text| format!(" ({text})"));
         let message =
@@ -245,16 +294,29 @@ impl Explainer<'_> {
             )
         } else {
             let list = event.list_command();
-            let traffic = if is_canary_client(self.probe.from) {
-                format!("the traffic of {}", self.probe.to.ip())
-            } else {
-                "pod traffic".to_owned()
-            };
-            format!(
-                "let {traffic} pass that chain, as docs/ports.md describes. On {node}, {list} shows its rules"
-            )
+            let remedy = self.describe_remedy(events);
+            format!("{remedy}. On {node}, {list} shows its rules")
         };
         Finding::new(Evidence::Rule, message, hint)
+    }
+
+    /// Says what a chain must accept, for a packet with these events.
+    fn describe_remedy(&self, events: &[Event]) -> String {
+        let has_interface = |interface: fn(&Event) -> &Option<String>| {
+            events.iter().filter_map(|it| interface(it).as_ref()).any(|it| it.starts_with(BRIDGE))
+        };
+        let rule = if is_canary_client(self.probe.from) {
+            return format!("let the traffic of {} pass that chain", self.probe.to.ip());
+        } else if has_interface(|event| &event.iif) {
+            format!("iifname \"{BRIDGE}*\" accept")
+        } else if has_interface(|event| &event.oif) {
+            format!("oifname \"{BRIDGE}*\" accept")
+        } else if events.iter().any(|event| event.port == Some(self.vxlan_port)) {
+            return "open the ports in docs/ports.md for the other nodes in that chain".to_owned();
+        } else {
+            "ct state established,related accept".to_owned()
+        };
+        format!("let pod traffic pass that chain, for example with the rule '{rule}' at its top")
     }
 }
 

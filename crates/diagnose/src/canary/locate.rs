@@ -1,5 +1,6 @@
 //! Traces a failing probe through this node's nftables rules.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -11,7 +12,8 @@ use weft_nftables::read::{Scope, for_each_rule};
 use weft_proto::Family;
 
 use super::explain::{Evidence, Explainer, Finding, HostRules};
-use super::packet::Probe;
+use super::host::{has_route_to, interface_addresses};
+use super::packet::{Method, Probe};
 use super::wire::WireCapture;
 use crate::kernel::routing::Routing;
 use crate::kernel::routing_rules;
@@ -29,7 +31,8 @@ const VXLAN_HEADERS_LEN: u32 = 30;
 /// Waits for the packets with this token, and explains what happens to them on this node.
 pub(super) async fn trace(taps: &Taps, config: &Config, probe: Probe, token: u32) -> Finding {
     let (name, vxlan_port) = (config.node_name.clone(), config.vxlan_port);
-    let is_service = config.kubernetes.service_address() == Some(probe.to);
+    let is_service = config.kubernetes.service_address() == Some(probe.to)
+        || matches!(probe.method, Method::Query(_));
     let explain = move || -> Result<Finding, NetlinkError> {
         let limits = Limits { timeout: TRACE_DURATION, packets: MAX_TRACED_PACKETS };
         let mut routing = Routing::open()?;
@@ -38,7 +41,7 @@ pub(super) async fn trace(taps: &Taps, config: &Config, probe: Probe, token: u32
             nftrace::collect(&routing, || match_token(probe, token, vxlan_port), limits, || true)?;
         let wire = capture.flatten().map(|capture| capture.finish(&mut routing));
         let rules = &mut KernelRules { routing, protocol: probe.protocol_number() };
-        Ok(Explainer { node: &name, probe, is_service, wire, rules }.explain(&packets))
+        Ok(Explainer { node: &name, probe, is_service, vxlan_port, wire, rules }.explain(&packets))
     };
     let (sender, receiver) = oneshot::channel();
     let result = async {
@@ -90,9 +93,17 @@ impl HostRules for KernelRules {
             from: event.addresses?.0,
             to: event.destination()?,
             protocol: self.protocol,
-            iif: event.iif.as_deref()?,
+            iif: event.iif.as_deref().unwrap_or("lo"),
             mark: event.mark,
         };
         routing_rules::explain(&mut self.routing, &packet, is_routed)
+    }
+
+    fn has_route(&mut self, address: IpAddr) -> bool {
+        has_route_to(address)
+    }
+
+    fn has_address(&mut self, device: &str, address: IpAddr) -> bool {
+        interface_addresses(device).contains(&address)
     }
 }

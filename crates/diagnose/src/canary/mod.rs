@@ -2,14 +2,26 @@
 //! that pods use, so that status notices an outage whatever its cause. See docs/design/canary.md.
 //!
 //! ```text
-//! peers ─► plan ─► round ─► prober ─► socket ─► endpoint (veth pair and addresses)
-//!                    ├─► verdicts ─► status
-//!                    └─► locate, wire ─► explain
+//! peers, dns, expected ─► plan ─► round ─┬► measure ─► prober ─► attempt ─┬► socket ─► endpoint (veth pair)
+//!                                        │                                └► host (TCP sockets)
+//!                                        ├► verdicts, loss ─► status, condition
+//!                                        ├► blame ─► locate, wire ─► explain, causes
+//!                                        └► fragmentation
 //! ```
 
+mod attempt;
+mod blame;
+mod causes;
+mod condition;
+mod dns;
 mod endpoint;
+mod expected;
 mod explain;
+mod fragmentation;
+mod host;
 mod locate;
+mod loss;
+mod measure;
 mod packet;
 mod peers;
 mod plan;
@@ -19,7 +31,6 @@ mod socket;
 mod verdicts;
 mod wire;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -37,16 +48,21 @@ use weft_kube::Kube;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_overlay::monitor::OverlayMonitor;
-use weft_proto::api::canary::{CanaryCheck, CanaryResult, CanaryStatus, CheckState};
-use weft_proto::api::{Condition, Health, Reason};
+use weft_policy::engine::EngineHandle;
+use weft_proto::Family;
+use weft_proto::api::Condition;
+use weft_proto::api::canary::{CanaryCheck, CanaryStatus, PodPath, Transport};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::NodeRecord;
-use weft_status::canary::list_checks;
 
+pub(crate) use self::condition::condition;
+use self::dns::ClusterDns;
 use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::RecentAddresses;
+use self::expected::ExpectedChecks;
+use self::fragmentation::Fragmentation;
 use self::peers::RecentPeers;
-use self::prober::{MAX_CONCURRENT_REQUESTS, Prober};
+use self::prober::{MAX_CONCURRENT_REQUESTS, MAX_LISTEN_REQUESTS, Prober};
 use self::round::Rounds;
 use self::verdicts::Verdicts;
 use crate::tap::Taps;
@@ -55,7 +71,7 @@ use crate::tap::Taps;
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// The first interval after a start or a change of peers. It doubles with each round.
 const INITIAL_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause between rounds while a check fails.
+/// The pause between rounds while a check fails, or loses some of its flows.
 const FAILING_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum pause between rounds. It gives a batch of host changes time to finish.
 const MIN_PAUSE: Duration = Duration::from_millis(200);
@@ -63,6 +79,9 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 const MIN_TRIGGER_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a round for `agent test`, which allows six seconds for the whole step.
 const TEST_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// The most overlay addresses in a test that measures loss rates. More nodes at once could overload a server.
+const MAX_RATED_PARTICIPANTS: usize = 64;
 
 /// What the canary needs from the rest of the agent.
 pub struct CanaryInputs {
@@ -80,6 +99,8 @@ pub struct CanaryInputs {
     pub monitor: Arc<OverlayMonitor>,
     /// The client for the API server, if this node is in Kubernetes.
     pub kube: Option<Kube>,
+    /// Knows whether network policy admits the canary to the DNS pods.
+    pub policy: Option<EngineHandle>,
     /// The state that is shared with the load balancer.
     pub virtual_ips: VirtualIpProbes,
     /// Whether a previous CNI plugin remains, which may use addresses that weft considers free.
@@ -91,6 +112,8 @@ pub struct Canary {
     /// `None` if the canary is off.
     rounds: Option<Rounds>,
     status: Mutex<CanaryStatus>,
+    /// What the last two rounds have both found.
+    fragmentation: Mutex<Option<Fragmentation>>,
 }
 
 fn idle_status(reason: impl Into<String>) -> CanaryStatus {
@@ -108,9 +131,11 @@ impl Canary {
             dataplane,
             monitor,
             kube,
+            policy,
             virtual_ips,
             is_migrating,
         } = inputs;
+        let expected = ExpectedChecks::open(&config);
         if is_migrating || config.canary_skip.is_all() {
             if let Err(error) = canary_link::remove() {
                 tracing::warn!(%error, "cannot remove the canary's veth pair");
@@ -118,27 +143,39 @@ impl Canary {
             let reason =
                 if is_migrating { "a migration is in progress" } else { "CANARY_SKIP is all" };
             prober::serve(&mesh, Weak::new());
-            return Arc::new(Self { rounds: None, status: idle_status(reason).into() });
+            return Self::new(None, reason);
         }
         let endpoint = Endpoint::new(ipam.clone(), consensus.clone(), virtual_ips.canary_addresses);
         tasks.add(endpoint.clone().follow_addresses());
         tasks.add(endpoint.clone().serve());
         let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
+        let dns =
+            ClusterDns::new(kube.clone().filter(|_| checks_dns(&config)), policy, ipam.clone());
         let prober = Arc::new(Prober {
             config,
             mesh,
             consensus,
+            ipam: ipam.clone(),
             endpoint,
             taps: Taps::default(),
             permits,
+            listen_permits: Arc::new(Semaphore::new(MAX_LISTEN_REQUESTS)),
             virtual_ips: virtual_ips.paths.subscribe(),
         });
         prober::serve(&prober.mesh, Arc::downgrade(&prober));
-        let rounds = Rounds { prober, dataplane, monitor, kube, api_check: Mutex::default() };
-        let canary =
-            Arc::new(Self { rounds: Some(rounds), status: idle_status("starting").into() });
+        let rounds =
+            Rounds { prober, dataplane, monitor, kube, api_check: Mutex::default(), dns, expected };
+        let canary = Self::new(Some(rounds), "starting");
         tasks.add(canary.clone().run(ipam));
         canary
+    }
+
+    fn new(rounds: Option<Rounds>, idle_reason: &str) -> Arc<Self> {
+        Arc::new(Self {
+            rounds,
+            status: idle_status(idle_reason).into(),
+            fragmentation: Mutex::default(),
+        })
     }
 
     /// Returns the results of the last round.
@@ -146,9 +183,10 @@ impl Canary {
         lock(&self.status).clone()
     }
 
-    /// Returns the condition for the checks that have failed in the last round.
-    pub fn condition(&self) -> Option<Condition> {
-        condition(&lock(&self.status))
+    /// Returns the conditions for what has failed in the last round.
+    pub fn conditions(&self) -> Vec<Condition> {
+        let fragmentation = lock(&self.fragmentation).as_ref().map(Fragmentation::condition);
+        condition(&lock(&self.status)).into_iter().chain(fragmentation).collect()
     }
 
     pub(crate) fn recent_addresses(&self) -> RecentAddresses {
@@ -160,11 +198,14 @@ impl Canary {
         let Some(rounds) = &self.rounds else { return self.status() };
         let mut candidates = rounds.candidates();
         candidates.retain(|record| record.overlay.iter().any(|it| participants.contains(it)));
-        let (mut peers, mut verdicts) = (RecentPeers::default(), Verdicts::for_single_round());
+        let mut known = self.status().results;
+        known.retain(|_| participants.len() <= MAX_RATED_PARTICIPANTS);
+        let (mut peers, mut verdicts) =
+            (RecentPeers::default(), Verdicts::for_single_round(&known));
         match timeout(TEST_TIMEOUT, rounds.run(&candidates, &mut peers, &mut verdicts)).await {
             Ok(result) => result.unwrap_or_else(idle_status),
             // An earlier failure still counts, but an earlier success must not pass the test.
-            Err(_) if self.condition().is_some() => self.status(),
+            Err(_) if condition(&self.status()).is_some() => self.status(),
             Err(_) => idle_status("its round timed out"),
         }
     }
@@ -179,7 +220,7 @@ impl Canary {
         }
         let (mut host_changes, mut views) = (rounds.dataplane.watch_host(), mesh.watch());
         let (mut verdicts, mut backoff) = (Verdicts::default(), INITIAL_INTERVAL);
-        let mut peers = RecentPeers::default();
+        let (mut peers, mut last_fragmentation) = (RecentPeers::default(), None);
         let mut virtual_ips = rounds.prober.virtual_ips.clone();
         loop {
             if host_changes.borrow_and_update().has_changed() {
@@ -191,8 +232,12 @@ impl Canary {
                 verdicts = Verdicts::default();
                 idle_status(reason)
             });
-            let is_failing = status.results.iter().any(|it| it.state == CheckState::Failing);
+            rounds.expected.record(&status.results).await;
             *lock(&self.status) = status;
+            let found = rounds.find_fragmentation(&peers);
+            let is_failing = verdicts.has_losses() || found != last_fragmentation;
+            *lock(&self.fragmentation) = found.clone().filter(|_| last_fragmentation.is_some());
+            last_fragmentation = found;
             let have_peers_changed = peers.forget_settled(&verdicts);
             if have_peers_changed {
                 backoff = INITIAL_INTERVAL;
@@ -226,26 +271,12 @@ fn preferred_sessions(candidates: &[Arc<NodeRecord>]) -> Vec<(NodeId, u64)> {
     candidates.iter().take(plan::MAX_PEERS).map(|it| (it.node, it.incarnation)).collect()
 }
 
-/// Returns the condition for the failing checks, if there are any.
-pub(crate) fn condition(status: &CanaryStatus) -> Option<Condition> {
-    let failing = || status.results.iter().filter(|result| result.state == CheckState::Failing);
-    let traced = failing().find(|result| result.location.is_some()).or_else(|| failing().next())?;
-    let paths = list_checks(&status.results, CheckState::Failing, CanaryCheck::describe_path);
-    let mut message = format!("new pod connections fail {}", paths.join(", "));
-    let mut hint = "run `agent test`";
-    if let Some(location) = &traced.location {
-        message = format!("{message}. {}", location.message);
-        hint = &location.hint;
-    }
-    let exemption = |CanaryResult { check, .. }: &CanaryResult| {
-        let mut of_path = status.results.iter().filter(|it| it.check.path == check.path);
-        let works_partly = of_path.any(|it| it.state == CheckState::Verified);
-        if works_partly { check.to_string() } else { check.path.as_str().to_owned() }
-    };
-    let exemptions = Vec::from_iter(BTreeSet::from_iter(failing().map(exemption)));
-    let hint = format!("{hint}. If this is intended, add {} to CANARY_SKIP", exemptions.join(","));
-    let subjects = BTreeSet::from_iter(failing().map(|result| result.check.path.as_str()));
-    Some(Condition::new(Health::Degraded, Reason::PodPathFailing, message, hint).about(subjects))
+/// Returns true if DNS may be checked. Only an agent in a pod knows that the cluster's Services work on its node.
+fn checks_dns(config: &Config) -> bool {
+    let check =
+        |family| CanaryCheck { path: PodPath::Dns, peer: None, family, protocol: Transport::Udp };
+    config.kubernetes.service_address().is_some()
+        && !Family::ALL.into_iter().all(|family| config.canary_skip.contains(&check(family)))
 }
 
 /// Decodes a frame and a request from another node, for the fuzz target. Returns the frame, encoded again.

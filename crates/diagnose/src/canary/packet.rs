@@ -3,12 +3,16 @@
 //! Over TCP, they are a SYN whose sequence number is the token, and a SYN-ACK. Over UDP, they are a
 //! QUIC packet of a reserved version whose connection IDs are the token, and a Version Negotiation
 //! packet (RFC 8999). So any TCP server answers, and so does every agent's mesh port.
+//!
+//! A DNS query has the token as its transaction ID. The kernel builds the packets from the host, so their
+//! token is their source port.
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use weft_dataplane::canary_link::{CANARY_MAC, GATEWAY_MAC};
 use weft_dataplane::sink_address;
+use weft_kube::services::nat::DNS_PORT;
 use weft_netlink::codec::be32;
 use weft_netlink::ip_frame::{DEFAULT_HOP_LIMIT, IpPacket};
 use weft_netlink::route::Mac;
@@ -20,6 +24,10 @@ use weft_proto::Family;
 use weft_proto::api::canary::Transport;
 use weft_proto::names::PROBE_PORT;
 
+use crate::dns_message::{self, QUERY_FLAGS, RESPONSE_FLAG, SERVFAIL};
+
+/// The flags with which DNS servers answer: with or without authority, and with or without recursion.
+const DNS_ANSWER_FLAGS: [u16; 4] = [0x8500, 0x8580, 0x8100, 0x8180];
 const UDP_HEADER_LEN: usize = 8;
 const QUIC_LONG_HEADER: u8 = 0xc0;
 /// RFC 9000 reserves this version for provoking version negotiation.
@@ -37,12 +45,41 @@ pub(super) fn is_sink(to: SocketAddr) -> bool {
     to == sink_address(Family::of(to.ip()))
 }
 
-/// A connection attempt from a canary, without its source port.
+/// What sends a probe, and what it contains.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Method {
+    /// The canary sends a request that its target answers without any state.
+    #[default]
+    #[serde(skip)]
+    Packet,
+    /// The canary asks for the name of this address.
+    #[serde(skip)]
+    Query(IpAddr),
+    /// A TCP socket of the host connects.
+    Connect,
+    /// A TCP socket of the host connects, and sends several segments at once.
+    Transfer,
+}
+
+impl Method {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(super) fn uses_host_socket(self) -> bool {
+        matches!(self, Self::Connect | Self::Transfer)
+    }
+}
+
+/// A connection attempt, without its source port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Probe {
     pub from: IpAddr,
     pub to: SocketAddr,
     pub protocol: Transport,
+    #[serde(default, skip_serializing_if = "Method::is_default")]
+    pub method: Method,
     /// Whether a reply counts only after SNAT. Unlike an external host, a node can also reply to a pod address.
     #[serde(skip)]
     pub needs_snat: bool,
@@ -70,16 +107,41 @@ impl Probe {
 
     /// Returns the offsets in the transport header, and the values, that identify a request or a reply.
     pub(super) fn token_fields(self, token: u32) -> Vec<(u32, u32)> {
-        match self.protocol {
-            Transport::Tcp => vec![(4, token), (8, token.wrapping_add(1))],
-            Transport::Udp => vec![((UDP_HEADER_LEN + QUIC_CONNECTION_ID_OFFSET) as u32, token)],
+        let (payload, word) =
+            (UDP_HEADER_LEN as u32, |high: u32, low: u32| high << 16 | low & 0xffff);
+        match (self.method, self.protocol) {
+            (Method::Packet, Transport::Tcp) => vec![(4, token), (8, token.wrapping_add(1))],
+            (Method::Packet, Transport::Udp) => {
+                vec![(payload + QUIC_CONNECTION_ID_OFFSET as u32, token)]
+            }
+            (Method::Query(_), _) => {
+                let flags = [QUERY_FLAGS].into_iter().chain(DNS_ANSWER_FLAGS);
+                flags.map(|flags| (payload, word(token, flags.into()))).collect()
+            }
+            (Method::Connect | Method::Transfer, _) => {
+                let port = self.to.port().into();
+                vec![(0, word(token, port)), (0, word(port, token))]
+            }
         }
     }
 
     pub(super) fn request(self, source_port: u16, token: u32) -> Packet {
-        let Self { from, to, protocol, .. } = self;
-        Packet { from: (from, source_port).into(), to, protocol, kind: Kind::Request, token }
+        let format = match (self.method, self.protocol) {
+            (Method::Query(subject), _) => Format::Dns(subject),
+            (_, Transport::Tcp) => Format::Tcp,
+            (_, Transport::Udp) => Format::Quic,
+        };
+        let from = (self.from, source_port).into();
+        Packet { from, to: self.to, format, kind: Kind::Request, token }
     }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    Tcp,
+    Quic,
+    /// Holds the address whose name a request asks for.
+    Dns(IpAddr),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,13 +150,15 @@ pub(super) enum Kind {
     Reply,
     /// Aborts a TCP handshake, so that the server's application never sees the connection.
     Reset,
+    /// A DNS server's SERVFAIL.
+    Failure,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Packet {
     pub from: SocketAddr,
     pub to: SocketAddr,
-    pub protocol: Transport,
+    pub format: Format,
     pub kind: Kind,
     pub token: u32,
 }
@@ -106,6 +170,16 @@ impl Packet {
     }
 
     pub(super) fn udp_payload(self) -> Vec<u8> {
+        let Format::Dns(subject) = self.format else { return self.quic_payload() };
+        let after_id = match self.kind {
+            Kind::Request => dns_message::encode_reverse_query(subject),
+            Kind::Failure => (RESPONSE_FLAG | u16::from(SERVFAIL)).to_be_bytes().into(),
+            Kind::Reply | Kind::Reset => DNS_ANSWER_FLAGS[0].to_be_bytes().into(),
+        };
+        [&(self.token as u16).to_be_bytes()[..], &after_id].concat()
+    }
+
+    fn quic_payload(self) -> Vec<u8> {
         let is_request = self.kind == Kind::Request;
         let version = if is_request { QUIC_RESERVED_VERSION } else { 0 };
         let id = [&[size_of::<u32>() as u8][..], &self.token.to_be_bytes()].concat();
@@ -122,7 +196,7 @@ impl Packet {
 
     pub(super) fn encode_from(self, source: Mac) -> Vec<u8> {
         let Self { from, to, token, .. } = self;
-        if self.protocol == Transport::Udp {
+        if self.format != Format::Tcp {
             let payload = self.udp_payload();
             let len = (UDP_HEADER_LEN + payload.len()) as u16;
             let after_ports = &[&len.to_be_bytes()[..], &[0, 0], &payload].concat();
@@ -132,7 +206,7 @@ impl Packet {
         let (sequence, acknowledgment, flags) = match self.kind {
             Kind::Request => (token, 0, SYN),
             Kind::Reply => (!token, token.wrapping_add(1), SYN | ACK),
-            Kind::Reset => (token.wrapping_add(1), 0, RST),
+            Kind::Reset | Kind::Failure => (token.wrapping_add(1), 0, RST),
         };
         let hop_limit = if is_sink(to) { SINK_HOP_LIMIT } else { DEFAULT_HOP_LIMIT };
         let segment = Segment { from, to, sequence, acknowledgment, flags };
@@ -148,24 +222,50 @@ impl Packet {
                 flags if flags == SYN | ACK => (Kind::Reply, acknowledgment.wrapping_sub(1)),
                 _ => return None,
             };
-            return Some(Self { from, to, protocol: Transport::Tcp, kind, token });
+            return Some(Self { from, to, format: Format::Tcp, kind, token });
         }
         let IpPacket { from, to, protocol, after_ports } = IpPacket::decode(frame)?;
-        let payload =
-            after_ports.get(4..)?.get(..QUIC_HEADER_LEN).filter(|_| protocol == IPPROTO_UDP)?;
-        let kind = match be32(&payload[1..5])? {
-            QUIC_RESERVED_VERSION => Kind::Request,
-            0 => Kind::Reply,
-            _ => return None,
-        };
-        let token = be32(&payload[QUIC_CONNECTION_ID_OFFSET..][..4])?;
-        Some(Self { from, to, protocol: Transport::Udp, kind, token })
+        let payload = after_ports.get(4..).filter(|_| protocol == IPPROTO_UDP)?;
+        if let Some((kind, token)) = decode_quic(payload) {
+            return Some(Self { from, to, format: Format::Quic, kind, token });
+        }
+        let (id, code) =
+            dns_message::decode_response(payload).filter(|_| from.port() == DNS_PORT)?;
+        // NXDOMAIN or REFUSED only shows that the server has no reverse zone.
+        let kind = if code == SERVFAIL { Kind::Failure } else { Kind::Reply };
+        Some(Self { from, to, format: Format::Dns(from.ip()), kind, token: id.into() })
     }
+}
+
+fn decode_quic(payload: &[u8]) -> Option<(Kind, u32)> {
+    let header = payload.get(..QUIC_HEADER_LEN)?;
+    let kind = match be32(&header[1..5])? {
+        QUIC_RESERVED_VERSION => Kind::Request,
+        0 => Kind::Reply,
+        _ => return None,
+    };
+    Some((kind, be32(&header[QUIC_CONNECTION_ID_OFFSET..][..4])?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_dns_response_is_matched_by_its_transaction_id() {
+        let to: SocketAddr = "10.96.0.10:53".parse().unwrap();
+        let (method, protocol) = (Method::Query(to.ip()), Transport::Udp);
+        let probe = Probe { from: to.ip(), to, protocol, method, needs_snat: false, backend: None };
+        let query = probe.request(62_000, 0xbeef);
+        assert_eq!(Packet::decode(&query.encode()), None);
+        for response in [query.response(Kind::Reply), query.response(Kind::Failure)] {
+            assert_eq!(Packet::decode(&response.encode()), Some(response));
+        }
+        for packet in [query, query.response(Kind::Reply)] {
+            let word = be32(&packet.udp_payload()[..4]).unwrap();
+            assert!(probe.token_fields(0xbeef).contains(&(8, word)));
+        }
+    }
 
     proptest::proptest! {
         #[test]
@@ -174,7 +274,8 @@ mod tests {
         ) {
             let to: SocketAddr = if is_ipv4 { "192.0.2.1:6783" } else { "[fd00::1]:6785" }.parse().unwrap();
             let protocol = if is_tcp { Transport::Tcp } else { Transport::Udp };
-            let probe = Probe { from: to.ip(), to, protocol, needs_snat: false, backend: None };
+            let method = Method::Packet;
+            let probe = Probe { from: to.ip(), to, protocol, method, needs_snat: false, backend: None };
             let request = probe.request(61_000, token);
             for packet in [request, request.response(Kind::Reply)] {
                 let mut frame = packet.encode();

@@ -21,6 +21,11 @@ impl RecentPeers {
         self.peers.iter().filter(|peer| peer.is_silent)
     }
 
+    /// Returns the peers whose canary has responded in the last round.
+    pub(super) fn responding(&self) -> impl Iterator<Item = &Peer> {
+        self.peers.iter().filter(|peer| !peer.is_silent)
+    }
+
     /// Returns the peers of a round that began at `asked_at`. `is_member` tells whether a peer's canary still
     /// has the addresses that it has reported.
     pub(super) fn select(
@@ -66,6 +71,7 @@ mod tests {
             record: Arc::new(NodeRecord::default()),
             canary: Description::default(),
             is_silent: false,
+            listeners: Vec::new(),
         };
         let start = Instant::now();
         let later = start + Duration::from_secs(1);

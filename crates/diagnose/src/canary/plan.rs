@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use weft_config::Config;
-use weft_dataplane::sink_address;
 use weft_dataplane::virtual_ip_probes::VirtualIpPath;
+use weft_dataplane::{canary_client, sink_address};
 use weft_overlay::connect::forbidden_reason;
 use weft_proto::Family;
 use weft_proto::api::canary::{CanaryCheck, PodPath, Transport};
@@ -13,7 +13,8 @@ use weft_proto::id::NodeId;
 use weft_proto::names::{PROBE_PORT, vxlan_mac};
 use weft_proto::wire::v1::NodeRecord;
 
-use super::packet::Probe;
+use super::dns::DnsTarget;
+use super::packet::{Method, Probe};
 use super::prober::Description;
 
 /// Number of other nodes in a round, whatever the size of the cluster.
@@ -26,6 +27,8 @@ pub(super) struct Peer {
     pub canary: Description,
     /// Whether its agent has stopped responding, which a rule on this host may have caused.
     pub is_silent: bool,
+    /// Where its host accepts transfers during this round.
+    pub listeners: Vec<SocketAddr>,
 }
 
 impl Peer {
@@ -52,9 +55,14 @@ impl Peer {
 pub(super) struct OwnNode<'a> {
     /// The canary's addresses.
     pub addresses: &'a [IpAddr],
+    pub overlay: &'a [IpAddr],
     pub underlay: &'a [IpAddr],
-    /// The families in which the host has a default route.
+    /// Where the host accepts connections during this round.
+    pub listeners: &'a [SocketAddr],
+    /// The families in which the host has a default route, or has had one.
     pub default_routes: &'a [Family],
+    pub dns: &'a [DnsTarget],
+    /// The virtual IPs' paths, in the families in which the host has a route to the simulated client.
     pub virtual_ips: &'a [VirtualIpPath],
     /// The API server's endpoints on other machines.
     pub api_servers: &'a [SocketAddr],
@@ -72,21 +80,38 @@ pub(super) struct PlannedCheck {
 
 /// Returns the checks of one round.
 pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<PlannedCheck> {
-    let OwnNode { addresses, underlay, default_routes, virtual_ips, api_servers } = node;
+    let OwnNode {
+        addresses,
+        overlay,
+        underlay,
+        listeners,
+        default_routes,
+        dns,
+        virtual_ips,
+        api_servers,
+    } = node;
     let peers = &peers[..peers.len().min(MAX_PEERS)];
     let mut checks = Vec::new();
     for (own, protocol) in addresses.iter().flat_map(|own| Transport::ALL.map(|it| (*own, it))) {
         let family = Family::of(own);
         let in_family = |all: &[IpAddr]| all.iter().copied().find(|it| Family::of(*it) == family);
+        let dns = dns.iter().find(|it| Family::of(it.server.ip()) == family);
         let mut add = |path, peer: Option<&Peer>, from, to: (IpAddr, u16)| {
             let record = peer.map(|peer| &peer.record);
             let name = record.map(|record| record.name.clone());
+            let method = match (path, dns) {
+                (PodPath::FromHost, _) => Method::Connect,
+                (PodPath::Offload, _) => Method::Transfer,
+                (PodPath::Dns, Some(dns)) => Method::Query(dns.cluster_ip),
+                _ => Method::Packet,
+            };
             checks.push(PlannedCheck {
                 check: CanaryCheck { path, peer: name, family, protocol },
                 probe: Probe {
                     from,
                     to: to.into(),
                     protocol,
+                    method,
                     needs_snat: path == PodPath::Egress,
                     backend: peer.filter(|_| path == PodPath::VirtualIp).map(Peer::vxlan_mac),
                 },
@@ -103,19 +128,29 @@ pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<P
             if !peer.is_silent {
                 add(PodPath::FromNode, Some(peer), theirs, (own, PROBE_PORT));
             }
-            if let Some(address) = peer.virtual_ip(virtual_ips, family)
-                && default_routes.contains(&family)
-            {
-                add(
-                    PodPath::VirtualIp,
-                    Some(peer),
-                    sink_address(family).ip(),
-                    (address, PROBE_PORT),
-                );
+            if let Some(address) = peer.virtual_ip(virtual_ips, family) {
+                add(PodPath::VirtualIp, Some(peer), canary_client(family), (address, PROBE_PORT));
             }
         }
         let is_served =
             |to: &SocketAddr| protocol == Transport::Tcp && Family::of(to.ip()) == family;
+        if let Some(host) = in_family(overlay).filter(|_| protocol == Transport::Tcp) {
+            add(PodPath::FromHost, None, host, (own, PROBE_PORT));
+            if let Some(peer) = peers.iter().find(|peer| !peer.is_silent) {
+                if let Some(theirs) = in_family(&peer.canary.addresses) {
+                    add(PodPath::FromHost, Some(peer), host, (theirs, PROBE_PORT));
+                }
+                if let Some(to) = peer.listeners.iter().copied().find(is_served) {
+                    add(PodPath::Offload, Some(peer), host, (to.ip(), to.port()));
+                }
+            }
+        }
+        if let Some(to) = listeners.iter().copied().find(is_served) {
+            add(PodPath::ToHost, None, own, (to.ip(), to.port()));
+        }
+        if let Some(DnsTarget { server, .. }) = dns.filter(|_| protocol == Transport::Udp) {
+            add(PodPath::Dns, None, own, (server.ip(), server.port()));
+        }
         if let Some(service) = config.kubernetes.service_address().filter(is_served) {
             add(PodPath::Service, None, own, (service.ip(), service.port()));
         }
@@ -168,6 +203,9 @@ mod tests {
                 [0xfd00, subnet.into(), 0, 0, 0, 0, 0, host].into(),
             ]
         };
+        let with_port = |all: Vec<IpAddr>, port| {
+            Vec::from_iter(all.into_iter().map(|it| SocketAddr::new(it, port)))
+        };
         let peer = |number| Peer {
             record: Arc::new(NodeRecord {
                 name: format!("n{number}"),
@@ -180,6 +218,7 @@ mod tests {
                 virtual_ip_families: Family::ALL.into(),
             },
             is_silent: false,
+            listeners: with_port(both(33, number), 63_500),
         };
         let config = Config::parse(&MapEnv::new(settings.iter().copied()), &Flags::new()).unwrap();
         let path = |address| VirtualIpPath {
@@ -189,10 +228,13 @@ mod tests {
         };
         let node = OwnNode {
             addresses: &both(32, 0),
+            overlay: &both(33, 0),
             underlay: &both(0, 0),
+            listeners: &with_port(both(0, 0), 63_500),
+            dns: &Vec::from_iter(with_port(both(96, 10), 53).into_iter().map(DnsTarget::direct)),
             default_routes: &Family::ALL,
             virtual_ips: &Vec::from_iter(both(1, 0).into_iter().map(path)),
-            api_servers: &Vec::from_iter(both(0, 9000).into_iter().map(|it| (it, 6443).into())),
+            api_servers: &with_port(both(0, 9000), 6443),
         };
         plan(&config, &node, &Vec::from_iter((1..=peer_count).map(peer)))
     }
@@ -200,7 +242,7 @@ mod tests {
     #[test]
     fn the_number_of_checks_does_not_grow_with_the_cluster() {
         let count = |peers| plan_for(peers, &[("KUBERNETES_SERVICE_HOST", "10.96.0.1")]).len();
-        assert_eq!([0, 1, 2, 5000].map(count), [9, 23, 35, 35]);
+        assert_eq!([0, 1, 2, 5000].map(count), [15, 33, 45, 45]);
     }
 
     #[test]

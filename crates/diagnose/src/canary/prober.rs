@@ -1,6 +1,6 @@
 //! Sends probes, for this node and at the request of other nodes.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use weft_cluster::consensus::ConsensusHandle;
+use weft_cluster::leases::IpamService;
 use weft_config::Config;
-use weft_dataplane::sink_address;
+use weft_dataplane::canary_client;
 use weft_dataplane::virtual_ip_probes::VirtualIpPath;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
@@ -18,16 +19,18 @@ use weft_overlay::query::{read_json, require_key};
 use weft_proto::Family;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
-use weft_proto::names::{PROBE_PORT, vxlan_mac};
+use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS, PROBE_PORT, vxlan_mac};
 use weft_proto::wire::canary::{CanaryQuery, CanaryReply};
 use weft_proto::wire::v1::Failure;
 
+use super::attempt::{Attempt, wait_for_all};
 use super::endpoint::{Endpoint, Wiring};
 use super::explain::Finding;
+use super::host::{Listener, has_route_to};
 use super::locate::{self, RESEND_INTERVAL};
-use super::packet::Probe;
-use super::socket::Attempt;
-use super::verdicts::Outcome;
+use super::loss::{Flow, Response};
+use super::packet::{Method, Probe};
+use super::verdicts::{IDLE_FLOWS, Measurement, Outcome};
 use crate::tap::Taps;
 
 /// Number of further flows that a probe opens if the first gets no reply.
@@ -39,6 +42,10 @@ pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of such requests that a node serves at once.
 pub(super) const MAX_CONCURRENT_REQUESTS: usize = 8;
+/// How long a node listens for a peer's transfers. It is enough for a round and its trace.
+const LISTEN_DURATION: Duration = Duration::from_secs(5);
+/// Maximum number of such requests whose listeners are open at once.
+pub(super) const MAX_LISTEN_REQUESTS: usize = 32;
 /// One probe for each family and protocol.
 const MAX_PROBES_PER_REQUEST: usize = 4;
 
@@ -53,6 +60,8 @@ pub(super) enum Request {
     /// Traces a probe between the two canaries, with this token. The response is a [`Finding`], or
     /// null if the probe got a reply.
     Trace(Probe, u32),
+    /// Opens a TCP listener on each overlay address, for a few seconds. The response lists them.
+    Listen,
 }
 
 /// What other canaries can connect to on a node.
@@ -68,6 +77,7 @@ impl Description {
     fn answers(&self, probe: Probe) -> bool {
         match probe.backend {
             Some(_) => self.virtual_ip_families.contains(&Family::of(probe.from)),
+            None if probe.method == Method::Transfer => true,
             None => self.addresses.contains(&probe.to.ip()),
         }
     }
@@ -77,34 +87,69 @@ pub(super) struct Prober {
     pub config: Arc<Config>,
     pub mesh: MeshHandle,
     pub consensus: ConsensusHandle,
+    pub ipam: Arc<IpamService>,
     pub endpoint: Arc<Endpoint>,
     pub taps: Taps,
     pub permits: Semaphore,
+    pub listen_permits: Arc<Semaphore>,
     pub virtual_ips: watch::Receiver<Vec<VirtualIpPath>>,
 }
 
 impl Prober {
-    /// Sends a probe. If it gets no reply, `control` finds out what that means. The control takes a round
-    /// trip to the same target, so a reply that is merely late arrives before it ends.
+    /// Opens `flow_count` flows of a probe. If one gets no reply, `control` finds out what that means. The control
+    /// takes a round trip to the same target, so a reply that is merely late arrives before it ends.
     pub(super) async fn send(
         &self,
         wiring: &Wiring,
-        probe: Probe,
+        (probe, flow_count): (Probe, usize),
         control: BoxFuture<'_, Outcome>,
-    ) -> Outcome {
-        let mut attempt = wiring.socket.start(probe, rand::random());
+    ) -> Measurement {
+        let socket = &*wiring.socket;
+        let start =
+            |ports| Attempt::start(socket, probe, socket.next_port(ports), socket.new_token(probe));
+        let mut attempts = Vec::from_iter((0..flow_count).map(|_| start(&CANARY_PORTS)));
         for _ in 0..MAX_RETRIES {
-            if attempt.wait(RETRY_INTERVAL).await {
-                return Outcome::Answered;
+            wait_for_all(socket, &mut attempts, RETRY_INTERVAL).await;
+            if attempts.iter().any(Attempt::is_answered) {
+                break;
             }
-            attempt.retry();
+            // Another flow may take another link of a bond, or another endpoint of a Service.
+            attempts.push(start(&CANARY_RETRY_PORTS));
         }
-        let outcome = control.await;
-        if attempt.wait(RETRY_INTERVAL).await {
-            return Outcome::Answered;
+        let mut meaning_of_loss = Outcome::Lost;
+        if !attempts.iter().all(Attempt::is_answered) {
+            meaning_of_loss = control.await;
+            wait_for_all(socket, &mut attempts, RETRY_INTERVAL).await;
         }
-        let has_address = self.endpoint.wiring().await.is_ok_and(|it| it.is_sender_of(probe));
-        if has_address && wiring.socket.catch_up() { outcome } else { Outcome::Inconclusive }
+        let has_loss = !attempts.iter().all(Attempt::is_answered);
+        let is_untestable = attempts.iter().any(|it| it.response() == Response::Untestable);
+        if has_loss && (is_untestable || !self.could_receive(wiring, probe).await) {
+            meaning_of_loss = Outcome::Inconclusive;
+        }
+        let needs_translation = has_loss || flow_count > IDLE_FLOWS;
+        let to_flow = |attempt: &Attempt<'_>| {
+            let translation =
+                needs_translation.then(|| socket.read_translation(probe, attempt.port));
+            Flow {
+                response: attempt.response(),
+                translation: translation.flatten().unwrap_or_default(),
+            }
+        };
+        let counted = if has_loss && meaning_of_loss != Outcome::Lost { 0 } else { flow_count };
+        let is_answered = attempts.iter().any(Attempt::is_answered);
+        Measurement {
+            outcome: if is_answered { Outcome::Answered } else { meaning_of_loss },
+            flows: attempts.iter().take(counted).map(to_flow).collect(),
+        }
+    }
+
+    /// Returns false if the canary has moved, or if a flood may have displaced a frame.
+    async fn could_receive(&self, wiring: &Wiring, probe: Probe) -> bool {
+        let is_unchanged = |now: Wiring| {
+            now.is_sender_of(probe)
+                || probe.method.uses_host_socket() && now.addresses == wiring.addresses
+        };
+        self.endpoint.wiring().await.is_ok_and(is_unchanged) && wiring.socket.catch_up()
     }
 
     /// Repairs the canary's own wiring after a loss, so that the next round does not blame the host for it.
@@ -118,20 +163,20 @@ impl Prober {
         Ok(())
     }
 
-    /// Sends probes to the canary of `peer`.
+    /// Sends probes to `peer`, each with its number of flows.
     pub(super) async fn send_to_peer(
         &self,
         wiring: &Wiring,
         peer: NodeId,
-        probes: &[Probe],
-    ) -> Vec<Outcome> {
+        probes: &[(Probe, usize)],
+    ) -> Vec<Measurement> {
         let description = self.describe(peer).boxed().shared();
-        let send = |&probe: &Probe| {
+        let send = |&(probe, flow_count): &(Probe, usize)| {
             let control = description.clone().map(move |description| match description {
                 Some(it) if it.answers(probe) => Outcome::Lost,
                 _ => Outcome::Inconclusive,
             });
-            self.send(wiring, probe, control.boxed())
+            self.send(wiring, (probe, flow_count), control.boxed())
         };
         join_all(Vec::from_iter(probes.iter().map(send))).await
     }
@@ -139,6 +184,14 @@ impl Prober {
     /// Returns `None` if the peer has no canary that could answer now.
     pub(super) async fn describe(&self, peer: NodeId) -> Option<Description> {
         self.call(peer, &Request::Describe).await.filter(|it| self.is_plausible(peer, it))
+    }
+
+    /// Returns where the peer now accepts transfers. An older agent does not.
+    pub(super) async fn request_listeners(&self, peer: NodeId) -> Vec<SocketAddr> {
+        let mut listeners: Vec<SocketAddr> =
+            self.call(peer, &Request::Listen).await.unwrap_or_default();
+        listeners.retain(|listener| self.is_owner(peer, listener.ip()));
+        listeners
     }
 
     /// Returns true if the peer owns all addresses in its description.
@@ -151,40 +204,30 @@ impl Prober {
         peer: NodeId,
         request: &Request,
     ) -> Option<T> {
-        let timeout =
-            if matches!(request, Request::Describe) { CONTROL_TIMEOUT } else { REQUEST_TIMEOUT };
+        let is_quick = matches!(request, Request::Describe | Request::Listen);
+        let timeout = if is_quick { CONTROL_TIMEOUT } else { REQUEST_TIMEOUT };
         let frame = Frame::new(&CanaryQuery { json: serde_json::to_vec(request).ok()? }).ok()?;
         let response = tokio::time::timeout(timeout, self.mesh.call(peer, frame, timeout)).await;
         read_json(response.ok()?, |reply: CanaryReply| reply.json).ok()
     }
 
-    /// Traces a probe on this node and on `peer`, and returns the finding that says more. The node whose
-    /// canary is the probe's source keeps sending it meanwhile. Returns `None` if it gets a reply after all.
+    /// Traces a probe on this node and on `peer`, and returns the finding that says more. With `is_sender`, this
+    /// node keeps sending the probe meanwhile. Returns `None` if it gets a reply after all.
     pub(super) async fn trace(
         &self,
         wiring: &Wiring,
-        probe: Probe,
-        token: u32,
+        (probe, token): (Probe, u32),
+        is_sender: bool,
         peer: Option<NodeId>,
     ) -> Option<Finding> {
-        let is_sender = wiring.is_sender_of(probe);
         let remote =
             async { self.call::<Option<Finding>>(peer?, &Request::Trace(probe, token)).await };
-        let mut traces = Box::pin(async {
-            tokio::join!(locate::trace(&self.taps, &self.config, probe, token), remote)
-        });
-        let mut attempt = is_sender.then(|| wiring.socket.start(probe, token));
-        let (local, remote) = loop {
-            match tokio::time::timeout(RESEND_INTERVAL, &mut traces).await {
-                Ok(findings) => break findings,
-                Err(_) => attempt.iter_mut().for_each(Attempt::retry),
-            }
+        let traces =
+            async { tokio::join!(locate::trace(&self.taps, &self.config, probe, token), remote) };
+        let (local, remote) = tokio::select! {
+            findings = traces => findings,
+            () = resend_until_answered(wiring, probe, token), if is_sender => return None,
         };
-        if let Some(mut attempt) = attempt
-            && attempt.wait(Duration::ZERO).await
-        {
-            return None;
-        }
         let Some(remote) = remote else { return Some(local) };
         let remote = remote?;
         // The receiver's finding wins a tie, because it is further along the path.
@@ -196,7 +239,7 @@ impl Prober {
         let is_ready = |path: &&VirtualIpPath| {
             wiring.addresses.contains(&path.canary)
                 && path.peers.contains(&vxlan_mac(&peer.0))
-                && has_route_to_sink(Family::of(path.canary))
+                && has_route_to(canary_client(Family::of(path.canary)))
         };
         self.virtual_ips
             .borrow()
@@ -204,6 +247,19 @@ impl Prober {
             .filter(is_ready)
             .map(|path| Family::of(path.canary))
             .collect()
+    }
+
+    /// Opens listeners that close by themselves, and returns their addresses.
+    fn listen(&self, wiring: &Wiring) -> Result<Vec<SocketAddr>, String> {
+        let permit =
+            self.listen_permits.clone().try_acquire_owned().map_err(|it| it.to_string())?;
+        let listeners = open_listeners(wiring, self.ipam.own_addresses());
+        let addresses = listeners.iter().map(|listener| listener.address).collect();
+        tokio::spawn(async move {
+            tokio::time::sleep(LISTEN_DURATION).await;
+            drop((listeners, permit));
+        });
+        Ok(addresses)
     }
 
     fn is_owner(&self, node: NodeId, address: IpAddr) -> bool {
@@ -214,8 +270,9 @@ impl Prober {
         let wiring = self.endpoint.wiring().await?;
         let is_own = |address| wiring.addresses.contains(&address);
         // A peer can direct probes only at its own pod addresses.
-        let may_send = |Probe { from, to, .. }: &Probe| {
+        let may_send = |Probe { from, to, method, .. }: &Probe| {
             is_own(*from)
+                && *method == Method::Packet
                 && from.is_ipv4() == to.is_ipv4()
                 && to.port() == PROBE_PORT
                 && self.is_owner(peer, to.ip())
@@ -231,7 +288,9 @@ impl Prober {
                 if probes.len() <= MAX_PROBES_PER_REQUEST && probes.iter().all(may_send) =>
             {
                 let _permit = acquire_permit()?;
-                let outcomes = self.send_to_peer(&wiring, peer, &probes).await;
+                let probes = Vec::from_iter(probes.into_iter().map(|probe| (probe, 1)));
+                let measurements = self.send_to_peer(&wiring, peer, &probes).await;
+                let outcomes = Vec::from_iter(measurements.into_iter().map(|it| it.outcome));
                 self.repair_if_lost(outcomes.clone().into_iter()).await?;
                 serde_json::to_vec(&outcomes)
             }
@@ -239,18 +298,41 @@ impl Prober {
                 // The response quotes the host's firewall.
                 require_key(&self.mesh).map_err(|failure| failure.message)?;
                 let _permit = acquire_permit()?;
-                serde_json::to_vec(&self.trace(&wiring, probe, token, None).await)
+                serde_json::to_vec(
+                    &self.trace(&wiring, (probe, token), may_send(&probe), None).await,
+                )
             }
+            Request::Listen => serde_json::to_vec(&self.listen(&wiring)?),
             _ => return Err("the canary is flooded, or does not send such probes".to_owned()),
         };
         json.map_err(|error| error.to_string())
     }
 }
 
-/// Returns true if the host has a route to the address that stands for the internet. Sends no packet.
-pub(super) fn has_route_to_sink(family: Family) -> bool {
-    let socket = std::net::UdpSocket::bind((family.unspecified(), 0));
-    socket.is_ok_and(|socket| socket.connect(sink_address(family)).is_ok())
+/// Keeps opening flows with one token.
+async fn resend_until_answered(wiring: &Wiring, probe: Probe, token: u32) {
+    let socket = &*wiring.socket;
+    loop {
+        let is_from_host = probe.method.uses_host_socket();
+        let port = if is_from_host { token as u16 } else { socket.next_port(&CANARY_RETRY_PORTS) };
+        let mut attempts = [Attempt::start(socket, probe, port, token)];
+        tokio::join!(
+            wait_for_all(socket, &mut attempts, RESEND_INTERVAL),
+            tokio::time::sleep(RESEND_INTERVAL)
+        );
+        if attempts.iter().any(Attempt::is_answered) {
+            return;
+        }
+    }
+}
+
+/// Opens a listener on each of the host's addresses that can have one.
+pub(super) fn open_listeners(
+    wiring: &Wiring,
+    addresses: impl IntoIterator<Item = IpAddr>,
+) -> Vec<Listener> {
+    let open = |address| Listener::open(address, wiring.socket.next_port(&CANARY_RETRY_PORTS));
+    addresses.into_iter().filter_map(open).collect()
 }
 
 /// Serves the requests of other nodes. The reference is weak because the prober owns the mesh.
@@ -286,6 +368,7 @@ mod tests {
         weft_testkit::JsonSamples::read("canary")
             .check::<Request>("request")
             .check::<Description>("description")
+            .check::<Vec<SocketAddr>>("listeners")
             .check::<Vec<Outcome>>("outcomes")
             .check::<Option<Finding>>("finding")
             .finish();

@@ -1,36 +1,40 @@
-//! Runs one round of checks, and traces a failure.
+//! Plans and runs one round of checks.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use futures_util::future::{FutureExt, join_all};
-use tokio::net::UdpSocket;
-use tokio::time::timeout;
-use weft_dataplane::DataplaneHandle;
-use weft_host::lock;
+use futures_util::future::join_all;
+use weft_dataplane::{DataplaneHandle, canary_client, sink_address};
 use weft_host::rate_limit::TokenBucket;
 use weft_kube::Kube;
+use weft_kube::services::nat::DNS_PORT;
 use weft_mesh::net::PeerNet;
 use weft_overlay::connect;
 use weft_overlay::monitor::OverlayMonitor;
 use weft_proto::Family;
-use weft_proto::api::canary::{CanaryStatus, PodPath, Transport};
+use weft_proto::api::Reason;
+use weft_proto::api::canary::{CanaryCheck, CanaryStatus, CheckState, PodPath, Transport};
 use weft_proto::wire::v1::{CANARY_CAPABILITY, NodeRecord};
 
-use super::endpoint::Wiring;
-use super::packet::Probe;
+use super::dns::{ClusterDns, DnsTarget};
+use super::expected::ExpectedChecks;
+use super::fragmentation::{self, Fragmentation};
+use super::host::has_route_to;
+use super::loss::{Flow, LossWindow};
 use super::peers::RecentPeers;
-use super::plan::{MAX_PEERS, OwnNode, Peer, PlannedCheck, plan};
-use super::prober::{CONTROL_TIMEOUT, Prober, Request, has_route_to_sink};
+use super::plan::{MAX_PEERS, OwnNode, Peer, plan};
+use super::prober::{Prober, open_listeners};
 use super::verdicts::{Outcome, Sample, Verdicts};
 
 /// Maximum number of nodes that are asked for their canary. Some may be busy, or have it off.
 const MAX_CANDIDATES: usize = 8;
-/// Average interval between the requests that find out whether the API server is up.
-const API_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Enough for each round that leads to a verdict.
-const MAX_API_CHECK_BURST: u32 = 4;
+#[derive(Default)]
+pub(super) struct ApiCheck {
+    pub rate_limit: TokenBucket,
+    /// Whether the API server responded to the last request.
+    pub was_up: bool,
+}
 
 pub(super) struct Rounds {
     pub prober: Arc<Prober>,
@@ -38,13 +42,8 @@ pub(super) struct Rounds {
     pub monitor: Arc<OverlayMonitor>,
     pub kube: Option<Kube>,
     pub api_check: Mutex<ApiCheck>,
-}
-
-#[derive(Default)]
-pub(super) struct ApiCheck {
-    rate_limit: TokenBucket,
-    /// Whether the API server responded to the last request.
-    was_up: bool,
+    pub dns: ClusterDns,
+    pub expected: ExpectedChecks,
 }
 
 impl Rounds {
@@ -72,17 +71,31 @@ impl Rounds {
     ) -> Result<CanaryStatus, String> {
         let wiring = self.prober.endpoint.wiring().await?;
         let asked_at = Instant::now();
-        let responding = self.find_peers(candidates, recent).await;
+        let (responding, ()) =
+            tokio::join!(self.find_peers(candidates, recent), self.dns.refresh_if_due());
         let is_member = |peer: &Peer| self.prober.is_plausible(peer.record.node, &peer.canary);
         let peers = recent.select(responding, is_member, verdicts, asked_at);
-        let families = wiring.addresses.iter().map(|address| Family::of(*address));
-        let virtual_ips = self.prober.virtual_ips.borrow().clone();
+        let (overlay, underlay) = (self.prober.ipam.own_addresses(), self.dataplane.underlay());
+        // Pods know their node by its underlay address.
+        let host_address =
+            |family| underlay.iter().chain(&overlay).copied().find(|it| Family::of(*it) == family);
+        let families = Vec::from_iter(wiring.addresses.iter().map(|address| Family::of(*address)));
+        let listeners = open_listeners(&wiring, families.iter().copied().filter_map(host_address));
+        let has_default_route = |family: &Family| {
+            self.expected.contains(PodPath::DefaultRoute, *family)
+                || has_route_to(sink_address(*family).ip())
+        };
+        let mut virtual_ips = self.prober.virtual_ips.borrow().clone();
+        virtual_ips.retain(|path| has_route_to(canary_client(Family::of(path.canary))));
         let node = OwnNode {
             addresses: &wiring.addresses,
+            overlay: &overlay,
+            underlay: &underlay,
+            listeners: &Vec::from_iter(listeners.iter().map(|listener| listener.address)),
+            default_routes: &Vec::from_iter(families.iter().copied().filter(has_default_route)),
+            dns: &self.dns_targets(),
             virtual_ips: &virtual_ips,
-            underlay: &self.dataplane.underlay(),
             api_servers: &self.remote_api_servers(),
-            default_routes: &Vec::from_iter(families.filter(|it| has_route_to_sink(*it))),
         };
         let mut checks = plan(&self.prober.config, &node, peers);
         if checks.is_empty() {
@@ -90,23 +103,54 @@ impl Rounds {
         }
         verdicts.defer_untestable(checks.iter().map(|it| (&it.check, it.session)), asked_at);
         checks.retain(|planned| !verdicts.is_deferred(&planned.check));
-        let paths = Vec::from_iter(
-            checks.chunk_by(|a, b| (a.check.path, a.peer) == (b.check.path, b.peer)),
-        );
-        let measurements =
-            Vec::from_iter(paths.into_iter().map(|path| self.measure(&wiring, path)));
-        let outcomes = join_all(measurements).await.concat();
-        self.prober.repair_if_lost(outcomes.clone().into_iter()).await?;
-        let samples =
-            checks.iter().zip(outcomes).map(|(planned, outcome)| self.to_sample(planned, outcome));
-        verdicts.record(samples, Instant::now());
+        let paths = checks.chunk_by(|a, b| (a.check.path, a.peer) == (b.check.path, b.peer));
+        let measurements = Vec::from_iter(paths.map(|path| self.measure(&wiring, path, verdicts)));
+        let mut samples = join_all(measurements).await.concat();
+        discard_explained_offload_losses(&mut samples, verdicts);
+        let unexplained = samples.iter().filter(|sample| sample.cause.is_none());
+        self.prober
+            .repair_if_lost(
+                Vec::from_iter(unexplained.map(|it| it.measurement.outcome)).into_iter(),
+            )
+            .await?;
+        verdicts.record(samples.clone(), Instant::now());
 
-        self.trace_failure(&wiring, &checks, verdicts).await;
-        Ok(CanaryStatus {
-            addresses: wiring.addresses,
-            idle_reason: None,
-            results: verdicts.results(),
-        })
+        self.trace_failure(&wiring, &checks, &samples, verdicts).await;
+        let mut results = verdicts.results();
+        for result in results.iter_mut().filter(|result| result.state == CheckState::Lossy) {
+            result.location = self.explain_partial_loss(result, verdicts.window(&result.check));
+        }
+        Ok(CanaryStatus { addresses: wiring.addresses, idle_reason: None, results })
+    }
+
+    /// Returns the DNS servers. If the Service is gone, a placeholder keeps each expected check in the plan.
+    fn dns_targets(&self) -> Vec<DnsTarget> {
+        if !self.dns.is_absent() {
+            return self.dns.targets();
+        }
+        let expected =
+            Family::ALL.into_iter().filter(|it| self.expected.contains(PodPath::Dns, *it));
+        expected.map(|family| DnsTarget::direct((family.unspecified(), DNS_PORT).into())).collect()
+    }
+
+    /// Measures whether full-size packets to the first peer are fragmented.
+    pub(super) fn find_fragmentation(&self, recent: &RecentPeers) -> Option<Fragmentation> {
+        let Peer { record, canary, .. } = recent.responding().next()?;
+        let to = *canary.addresses.first()?;
+        let from = connect::source_address(&self.prober.ipam.own_addresses(), to)?;
+        if self.is_exempt(PodPath::Offload, Family::of(to)) {
+            return None;
+        }
+        let mtu = record.common_mtu(self.dataplane.mtu());
+        let largest_whole = fragmentation::measure(from, to, &self.dataplane.underlay(), mtu)?;
+        let is_reported =
+            self.dataplane.conditions().iter().any(|it| it.reason == Reason::MtuTooLarge);
+        (!is_reported).then(|| Fragmentation { peer: record.name.clone(), mtu, largest_whole })
+    }
+
+    fn is_exempt(&self, path: PodPath, family: Family) -> bool {
+        let check = CanaryCheck { path, peer: None, family, protocol: Transport::Tcp };
+        self.prober.config.canary_skip.contains(&check)
     }
 
     /// Returns the API server's endpoints, except those on this node.
@@ -114,27 +158,6 @@ impl Rounds {
         let own = self.dataplane.addresses();
         let endpoints = self.kube.iter().flat_map(Kube::fallback_endpoints);
         endpoints.filter(|endpoint| !own.contains(&endpoint.ip())).collect()
-    }
-
-    /// Traces at most one check that keeps losing its flows.
-    async fn trace_failure(
-        &self,
-        wiring: &Wiring,
-        checks: &[PlannedCheck],
-        verdicts: &mut Verdicts,
-    ) {
-        let due = verdicts.due_for_trace(Instant::now());
-        let Some(first) = checks.iter().find(|it| due.first() == Some(&it.check)) else { return };
-        let Some(mut finding) =
-            self.prober.trace(wiring, first.probe, rand::random(), first.peer).await
-        else {
-            return verdicts.record_reply(&first.check, Instant::now());
-        };
-        let Probe { from, to, protocol, .. } = first.probe;
-        let packet = if protocol == Transport::Tcp { "TCP SYN" } else { "UDP datagram" };
-        let subject = format!("A {packet} from {from} to {to} gets no answer: ");
-        finding.location.message.insert_str(0, &subject);
-        verdicts.record_trace(&due, finding, Instant::now());
     }
 
     /// Asks candidates for their canaries, until the round has enough peers.
@@ -150,6 +173,7 @@ impl Rounds {
                 canary: self.prober.describe(record.node).await?,
                 record,
                 is_silent: false,
+                listeners: Vec::new(),
             })
         };
         let mut peers = Vec::new();
@@ -159,80 +183,33 @@ impl Rounds {
                 peers.extend(join_all(descriptions).await.into_iter().flatten());
             }
         }
+        // Without a tunnel, offload is no different from that of the host's own traffic.
+        let checks_offload = !self.prober.config.direct_routing
+            && !Family::ALL.into_iter().all(|family| self.is_exempt(PodPath::Offload, family));
+        if let Some(first) = peers.first_mut().filter(|_| checks_offload) {
+            first.listeners = self.prober.request_listeners(first.record.node).await;
+        }
         peers
-    }
-
-    /// Returns an outcome for each check. All have the same path and peer.
-    async fn measure(&self, wiring: &Wiring, checks: &[PlannedCheck]) -> Vec<Outcome> {
-        let Some(first) = checks.first() else { return Vec::new() };
-        let probes = Vec::from_iter(checks.iter().map(|planned| planned.probe));
-        match (first.check.path, first.peer) {
-            (PodPath::FromNode, Some(peer)) => {
-                let outcomes = self.prober.call(peer, &Request::Send(probes)).await;
-                let mut outcomes: Vec<Outcome> = outcomes.unwrap_or_default();
-                outcomes.resize(checks.len(), Outcome::Inconclusive);
-                outcomes
-            }
-            (_, Some(peer)) => self.prober.send_to_peer(wiring, peer, &probes).await,
-            (path, None) => {
-                let send =
-                    |probe| self.prober.send(wiring, probe, self.control(path, probe).boxed());
-                join_all(probes.into_iter().map(send)).await
-            }
-        }
-    }
-
-    /// Finds out what it means that a probe has no reply, by contacting its target from the host.
-    async fn control(&self, path: PodPath, probe: Probe) -> Outcome {
-        match path {
-            // The peer is silent. Otherwise `send_to_peer` has the control.
-            PodPath::ToNode => Outcome::HostAlsoFails,
-            PodPath::Egress if !host_gets_reply(probe).await => Outcome::HostAlsoFails,
-            PodPath::Service if !self.is_api_server_up(probe).await => Outcome::Inconclusive,
-            _ => Outcome::Lost,
-        }
-    }
-
-    async fn is_api_server_up(&self, probe: Probe) -> bool {
-        let Some(kube) = &self.kube else { return host_gets_reply(probe).await };
-        let permit = lock(&self.api_check).rate_limit.take(
-            API_CHECK_INTERVAL,
-            MAX_API_CHECK_BURST,
-            Instant::now(),
-        );
-        if permit.is_ok() {
-            let response = timeout(CONTROL_TIMEOUT, kube.own_node()).await;
-            lock(&self.api_check).was_up = response.is_ok_and(|it| it.is_ok());
-        }
-        lock(&self.api_check).was_up
-    }
-
-    fn to_sample(&self, planned: &PlannedCheck, outcome: Outcome) -> Sample {
-        let PlannedCheck { check, peer, session, .. } = planned.clone();
-        let outcome = match (outcome, peer) {
-            (Outcome::Lost, Some(peer)) if self.monitor.is_tunnel_down(peer) => {
-                Outcome::HostAlsoFails
-            }
-            _ => outcome,
-        };
-        if outcome != Outcome::Answered {
-            tracing::debug!(%check, peer = check.peer, ?outcome, "the canary got no reply");
-        }
-        Sample { check, session, outcome }
     }
 }
 
-async fn host_gets_reply(probe: Probe) -> bool {
-    if probe.protocol == Transport::Tcp {
-        let outcome = connect::try_tcp(&[], probe.to, CONTROL_TIMEOUT).await;
-        return matches!(outcome, connect::Outcome::Open(_));
-    }
-    let exchange = async {
-        let socket =
-            UdpSocket::bind(SocketAddr::new(Family::of(probe.from).unspecified(), 0)).await?;
-        socket.connect(probe.to).await?;
-        socket.send(&probe.request(0, rand::random()).udp_payload()).await?;
-        socket.recv(&mut [0; 64]).await
+/// A lost transfer points to offload only if the other checks of the host and of the same tunnel lose nothing.
+fn discard_explained_offload_losses(samples: &mut [Sample], verdicts: &Verdicts) {
+    let has_loss = |sample: &&Sample| {
+        sample.measurement.outcome != Outcome::Answered
+            || sample.measurement.flows.iter().any(Flow::is_lost)
+            || verdicts.window(&sample.check).is_some_and(LossWindow::is_suspect)
     };
-    timeout(CONTROL_TIMEOUT, exchange).await.is_ok_and(|received| received.is_ok())
+    let lossy = Vec::from_iter(samples.iter().filter(has_loss).map(|sample| sample.check.clone()));
+    for Sample { check, measurement, .. } in
+        samples.iter_mut().filter(|it| it.check.path == PodPath::Offload)
+    {
+        let shares_fault = |other: &CanaryCheck| {
+            [PodPath::ToNode, PodPath::FromHost, PodPath::ToHost].contains(&other.path)
+                && (other.peer.is_none() || other.peer == check.peer)
+        };
+        if measurement.outcome == Outcome::Lost && lossy.iter().any(shares_fault) {
+            measurement.outcome = Outcome::Inconclusive;
+        }
+    }
 }

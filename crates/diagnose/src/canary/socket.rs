@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -17,10 +18,10 @@ use weft_host::rate_limit::TokenBucket;
 use weft_netlink::conntrack::{self, Tuple};
 use weft_netlink::packet_socket::PacketSocket;
 use weft_netlink::socket::NetlinkSocket;
-use weft_proto::api::canary::Transport;
-use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS, PROBE_PORT};
+use weft_proto::names::PROBE_PORT;
 
-use super::packet::{Kind, Packet, Probe};
+use super::loss::{Response, Translation};
+use super::packet::{Format, Kind, Method, Packet, Probe};
 use crate::tap::open_netfilter;
 
 /// The socket reads one frame per this interval on average, because any pod can send to it.
@@ -30,6 +31,8 @@ const MAX_FRAME_BURST: u32 = 256;
 const FLOOD_PAUSE: Duration = Duration::from_millis(100);
 /// For this time after the rate limit was reached, a lost probe proves nothing.
 const FLOOD_GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// The interval at which a sink's set is read. The kernel does not announce new elements.
+const SINK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The part of a frame that holds the headers and the token.
 pub(super) const SNAPSHOT_LEN: usize = 128;
 
@@ -41,10 +44,13 @@ pub(super) struct CanarySocket {
     state: Mutex<State>,
 }
 
+/// Passes on the kind of a reply and the time of its arrival.
+type ReplySender = oneshot::Sender<(Kind, Instant)>;
+
 struct State {
     netfilter: NetlinkSocket,
     /// The probes in progress, by token. The sender is taken by the first reply.
-    pending: BTreeMap<u32, (Probe, Option<oneshot::Sender<()>>)>,
+    pending: BTreeMap<u32, (Probe, Option<ReplySender>)>,
     rate_limit: TokenBucket,
     flooded_at: Option<Instant>,
 }
@@ -98,13 +104,80 @@ impl CanarySocket {
         let _ = self.socket.get_ref().send(frame);
     }
 
-    /// Sends the first packet of a probe.
-    pub(super) fn start(&self, probe: Probe, token: u32) -> Attempt<'_> {
+    /// Returns the next of these source ports.
+    pub(super) fn next_port(&self, ports: &RangeInclusive<u16>) -> u16 {
+        let count = self.flow_count.fetch_add(1, Ordering::Relaxed);
+        ports.start() + count % (ports.end() - ports.start() + 1)
+    }
+
+    /// Returns a token that fits into the probe's packets, and that no probe in progress has.
+    pub(super) fn new_token(&self, probe: Probe) -> u32 {
+        loop {
+            let token = match probe.method {
+                Method::Query(_) => rand::random::<u16>().into(),
+                _ => rand::random(),
+            };
+            if !lock(&self.state).pending.contains_key(&token) {
+                return token;
+            }
+        }
+    }
+
+    /// Sends a probe's request at once. The future completes with the reply, or when the request or the
+    /// reply reaches a sink.
+    pub(super) fn request(
+        &self,
+        probe: Probe,
+        port: u16,
+        token: u32,
+    ) -> impl Future<Output = Response> + '_ {
         let (sender, reply) = oneshot::channel();
         lock(&self.state).pending.insert(token, (probe, Some(sender)));
-        let mut attempt = Attempt { socket: self, probe, token, reply, ports: Vec::new() };
-        attempt.open_flow(&CANARY_PORTS);
-        attempt
+        let (pending, sent_at) = (PendingToken { socket: self, token }, Instant::now());
+        self.send(&probe.request(port, token).encode_from(probe.backend.unwrap_or(CANARY_MAC)));
+        async move {
+            let _pending = pending;
+            tokio::select! {
+                biased;
+                Ok((kind, at)) = reply => match kind {
+                    Kind::Failure => Response::ServerFailure,
+                    _ => Response::Answered(at - sent_at),
+                },
+                () = self.wait_for_sink(probe, port) => Response::Answered(sent_at.elapsed()),
+            }
+        }
+    }
+
+    async fn wait_for_sink(&self, probe: Probe, port: u16) {
+        let Some(table) = probe.sink() else { return std::future::pending().await };
+        let read_ports = || read_sink(&mut lock(&self.state).netfilter, table).unwrap_or_default();
+        while !read_ports().contains(&port) {
+            tokio::time::sleep(SINK_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns how the host has translated a probe's flow, if conntrack knows it.
+    pub(super) fn read_translation(&self, probe: Probe, port: u16) -> Option<Translation> {
+        let request =
+            Tuple::new(probe.protocol_number(), SocketAddr::new(probe.from, port), probe.to);
+        let entry = conntrack::get(&mut lock(&self.state).netfilter, request).ok()??;
+        let Tuple { source: server, destination: client, .. } = entry.reply;
+        Some(Translation {
+            endpoint: (server != probe.to).then_some(server),
+            snat_port: (client.ip() != probe.from).then_some(client.port()),
+        })
+    }
+}
+
+/// Stops matching replies to a token when it is dropped.
+struct PendingToken<'a> {
+    socket: &'a CanarySocket,
+    token: u32,
+}
+
+impl Drop for PendingToken<'_> {
+    fn drop(&mut self) {
+        lock(&self.socket.state).pending.remove(&self.token);
     }
 }
 
@@ -120,9 +193,9 @@ impl State {
         let request = Tuple::new(probe.protocol_number(), packet.to, packet.from);
         let is_valid = !probe.needs_snat || has_snat(&mut self.netfilter, request);
         if let Some(waiter) = waiter.take_if(|_| is_valid) {
-            let _ = waiter.send(());
+            let _ = waiter.send((packet.kind, Instant::now()));
         }
-        (packet.protocol == Transport::Tcp).then(|| packet.response(Kind::Reset))
+        (packet.format == Format::Tcp).then(|| packet.response(Kind::Reset))
     }
 }
 
@@ -132,52 +205,4 @@ fn has_snat(netfilter: &mut NetlinkSocket, request: Tuple) -> bool {
     entry.is_some_and(|it| {
         it.original == request && it.reply.destination.ip() != request.source.ip()
     })
-}
-
-/// A probe that waits for a reply to any of its flows.
-pub(super) struct Attempt<'a> {
-    socket: &'a CanarySocket,
-    probe: Probe,
-    token: u32,
-    reply: oneshot::Receiver<()>,
-    /// The source ports of its flows.
-    ports: Vec<u16>,
-}
-
-impl Attempt<'_> {
-    fn open_flow(&mut self, ports: &RangeInclusive<u16>) {
-        let count = self.socket.flow_count.fetch_add(1, Ordering::Relaxed);
-        let port = ports.start() + count % (ports.end() - ports.start() + 1);
-        self.ports.push(port);
-        let request = self.probe.request(port, self.token);
-        self.socket.send(&request.encode_from(self.probe.backend.unwrap_or(CANARY_MAC)));
-    }
-
-    fn has_reached_sink(&self) -> bool {
-        let Some(table) = self.probe.sink() else { return false };
-        read_sink(&mut lock(&self.socket.state).netfilter, table)
-            .is_ok_and(|ports| ports.iter().any(|port| self.ports.contains(port)))
-    }
-
-    /// Opens another flow, which may take another link of a bond or another endpoint of a Service.
-    pub(super) fn retry(&mut self) {
-        self.open_flow(&CANARY_RETRY_PORTS);
-    }
-
-    /// Returns true if a reply arrives in time, or if a flow reaches the sink. Do not call it again after it
-    /// has returned true.
-    pub(super) async fn wait(&mut self, timeout: Duration) -> bool {
-        if self.has_reached_sink() || tokio::time::timeout(timeout, &mut self.reply).await.is_ok() {
-            return true;
-        }
-        // After a stall of this process, the reply may still be in the socket's queue.
-        self.socket.drain();
-        self.reply.try_recv().is_ok() || self.has_reached_sink()
-    }
-}
-
-impl Drop for Attempt<'_> {
-    fn drop(&mut self) {
-        lock(&self.socket.state).pending.remove(&self.token);
-    }
 }

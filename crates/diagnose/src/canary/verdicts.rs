@@ -6,10 +6,17 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use weft_host::debug_log;
-use weft_proto::api::canary::{CanaryCheck, CanaryResult, CheckState, PodPath};
+use weft_proto::api::canary::{
+    Attempts, CanaryCheck, CanaryResult, CheckState, LossLocation, PodPath,
+};
 
 use super::explain::{Evidence, Finding};
+use super::loss::{Flow, LossWindow, MIN_FLOWS};
 
+/// Number of flows that a check opens in a round while all are answered.
+pub(super) const IDLE_FLOWS: usize = 2;
+/// The same after some were lost.
+const SUSPECT_FLOWS: usize = 6;
 /// Number of consecutive rounds in which a check must lose all its flows.
 const MIN_LOST_ROUNDS: u32 = 3;
 /// Number of consecutive rounds without a result after which a failure is no longer reported.
@@ -18,6 +25,11 @@ const MAX_INCONCLUSIVE_ROUNDS: u32 = 3;
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The same for the Service, because kube-proxy may start later than the agent.
 const SERVICE_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// How long a loss must last that the cluster or the host often ends by itself: the DNS pods are being
+/// replaced, or DHCP renews a route.
+const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// The same for DNS that has never answered. Its pods can start only after the agent.
+const DNS_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Minimum age at which a failure is traced again, if this host has changed since.
 const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(10);
 /// Age at which a failure is traced again in any case.
@@ -40,12 +52,28 @@ pub(super) enum Outcome {
     Inconclusive,
 }
 
+/// What the flows of a check have shown in one round.
+#[derive(Debug, Clone)]
+pub(super) struct Measurement {
+    pub outcome: Outcome,
+    /// The first attempts, unless some were lost and the target may have been unable to answer.
+    pub flows: Vec<Flow>,
+}
+
+impl From<Outcome> for Measurement {
+    fn from(outcome: Outcome) -> Self {
+        Self { outcome, flows: Vec::new() }
+    }
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Sample {
     pub check: CanaryCheck,
     /// The session of the peer's agent, or 0 if the check has no peer.
     pub session: u64,
-    pub outcome: Outcome,
+    pub measurement: Measurement,
+    /// Why all flows are lost, if that is known without a trace.
+    pub cause: Option<LossLocation>,
 }
 
 #[derive(Debug, Clone)]
@@ -67,23 +95,29 @@ struct History {
     trace: Option<Trace>,
     /// When the last outcome was recorded.
     recorded_at: Option<Instant>,
+    /// The last [`Sample::cause`] of a loss.
+    cause: Option<LossLocation>,
+    window: LossWindow,
 }
 
 impl History {
-    fn new(Sample { session, outcome, .. }: &Sample) -> Self {
+    fn new(Sample { session, measurement, .. }: &Sample) -> Self {
         Self {
             session: *session,
             has_passed: false,
-            outcome: *outcome,
+            outcome: measurement.outcome,
             losses: None,
             inconclusive_rounds: 0,
             trace: None,
             recorded_at: None,
+            cause: None,
+            window: LossWindow::default(),
         }
     }
 
     fn state(&self) -> CheckState {
         match (self.outcome, self.trace.as_ref().map(|trace| trace.finding.evidence)) {
+            (_, None) if self.window.is_lossy() => CheckState::Lossy,
             (Outcome::Answered, _) => CheckState::Verified,
             (Outcome::Lost, None) => CheckState::Retrying,
             (Outcome::Lost, Some(_)) | (_, Some(Evidence::Node | Evidence::Rule)) => {
@@ -95,6 +129,25 @@ impl History {
 
     fn is_confirming(&self) -> bool {
         self.losses.is_some() && self.trace.is_none()
+    }
+
+    /// Records why all flows are lost. Earlier partial loss then no longer matters.
+    fn set_trace(&mut self, trace: Trace) {
+        self.trace = Some(trace);
+        self.window = LossWindow::default();
+    }
+
+    /// Returns true if a loss of this check has a grace period although the check has passed.
+    fn may_recover(&self, check: &CanaryCheck) -> bool {
+        check.path == PodPath::Dns || self.cause.is_some()
+    }
+
+    fn attempts(&self, check: &CanaryCheck) -> Option<Attempts> {
+        if self.state() != CheckState::Failing {
+            return self.window.attempts();
+        }
+        let (_, rounds) = self.losses.filter(|_| counts_attempts(check.path))?;
+        Some(Attempts { sent: rounds, lost: rounds, rtt_us: None })
     }
 
     /// Returns when the next probe is due, if a trace has confirmed that the target cannot be tested. Each
@@ -130,6 +183,12 @@ impl History {
     }
 }
 
+/// Returns false for the paths whose probes get no reply, are sent by the peer, or measure loss themselves.
+fn counts_attempts(path: PodPath) -> bool {
+    ![PodPath::FromNode, PodPath::Offload, PodPath::DefaultRoute, PodPath::VirtualIp]
+        .contains(&path)
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
     checks: BTreeMap<CanaryCheck, History>,
@@ -138,11 +197,35 @@ pub(super) struct Verdicts {
     host_changed_at: Option<Instant>,
     /// Whether one lost round is a failure.
     is_single_round: bool,
+    /// The checks whose loss rate a single round measures.
+    rated: BTreeSet<CanaryCheck>,
 }
 
 impl Verdicts {
-    pub(super) fn for_single_round() -> Self {
-        Self { is_single_round: true, ..Self::default() }
+    /// `known` has earlier results. The round measures a loss rate where NAT chooses among endpoints or ports,
+    /// but not on a closed port, whose firewall might ban this node.
+    pub(super) fn for_single_round(known: &[CanaryResult]) -> Self {
+        let is_rated = |result: &&CanaryResult| {
+            [PodPath::Service, PodPath::Dns, PodPath::Egress].contains(&result.check.path)
+                && [CheckState::Verified, CheckState::Lossy].contains(&result.state)
+        };
+        let rated = known.iter().filter(is_rated).map(|result| result.check.clone()).collect();
+        Self { is_single_round: true, rated, ..Self::default() }
+    }
+
+    /// Returns how many flows a check opens in the next round.
+    pub(super) fn flow_count(&self, check: &CanaryCheck) -> usize {
+        match self.checks.get(check).filter(|_| counts_attempts(check.path)) {
+            None if self.rated.contains(check) => MIN_FLOWS,
+            Some(history) if history.window.is_suspect() => SUSPECT_FLOWS,
+            Some(history) if history.outcome == Outcome::Answered => IDLE_FLOWS,
+            _ => 1,
+        }
+    }
+
+    /// Returns a check's recent first attempts.
+    pub(super) fn window(&self, check: &CanaryCheck) -> Option<&LossWindow> {
+        self.checks.get(check).map(|history| &history.window)
     }
 
     /// Decides which of a round's checks are skipped, because their backoff has not ended. Each comes with
@@ -171,7 +254,11 @@ impl Verdicts {
             let history = previous.remove(&sample.check).filter(|it| it.session == sample.session);
             let mut history = history.unwrap_or_else(|| History::new(&sample));
             let previous_outcome = history.outcome;
-            history.record(sample.outcome, now);
+            let Measurement { outcome, mut flows } = sample.measurement;
+            history.record(outcome, now);
+            flows.retain(|_| outcome == Outcome::Answered && counts_attempts(sample.check.path));
+            history.window.record(flows, self.is_single_round, now);
+            self.record_cause(&sample.check, &mut history, sample.cause, now);
             if history.outcome != previous_outcome {
                 tracing::debug!(
                     check = %sample.check,
@@ -186,6 +273,27 @@ impl Verdicts {
         previous.values_mut().for_each(|history| history.record(Outcome::Inconclusive, now));
         self.checks
             .extend(previous.into_iter().filter(|(_, it)| it.state() == CheckState::Failing));
+    }
+
+    /// Lets a known cause take the place of a trace.
+    fn record_cause(
+        &self,
+        check: &CanaryCheck,
+        history: &mut History,
+        cause: Option<LossLocation>,
+        now: Instant,
+    ) {
+        if std::mem::replace(&mut history.cause, cause.clone()).is_some()
+            && history.outcome == Outcome::Lost
+        {
+            history.trace = None;
+        }
+        if let Some(location) = cause
+            && (history.state() == CheckState::Failing || self.needs_trace(check, history, now))
+        {
+            let finding = Finding { evidence: Evidence::Node, location };
+            history.set_trace(Trace { traced_check: check.clone(), finding, at: now });
+        }
     }
 
     pub(super) fn record_host_change(&mut self, now: Instant) {
@@ -209,6 +317,8 @@ impl Verdicts {
         };
         let Some(Trace { traced_check, at, .. }) = &history.trace else {
             let grace_period = match check.path {
+                PodPath::Dns if !history.has_passed => DNS_GRACE_PERIOD,
+                _ if history.may_recover(check) => RECOVERY_GRACE_PERIOD,
                 _ if history.has_passed => Duration::ZERO,
                 PodPath::Service => SERVICE_GRACE_PERIOD,
                 _ => STARTUP_GRACE_PERIOD,
@@ -244,9 +354,10 @@ impl Verdicts {
             location = finding.location.message,
             "the canary traced a loss"
         );
-        let trace = checks.first().cloned().map(|traced_check| Trace { traced_check, finding, at });
+        let Some(traced_check) = checks.first().cloned() else { return };
+        let trace = Trace { traced_check, finding, at };
         for (_, history) in self.checks.iter_mut().filter(|(check, _)| checks.contains(check)) {
-            history.trace.clone_from(&trace);
+            history.set_trace(trace.clone());
         }
     }
 
@@ -257,9 +368,15 @@ impl Verdicts {
         }
     }
 
-    /// Returns true if a check is losing its flows, and has no verdict yet.
+    /// Returns true if a check is losing its flows, and the next rounds can give the verdict.
     pub(super) fn is_confirming(&self) -> bool {
-        self.checks.values().any(History::is_confirming)
+        self.checks.iter().any(|(check, it)| it.is_confirming() && !it.may_recover(check))
+    }
+
+    /// Returns true if a check fails, or has recently lost a flow.
+    pub(super) fn has_losses(&self) -> bool {
+        let has_losses = |it: &History| it.is_confirming() || it.window.is_suspect();
+        self.checks.values().any(|it| it.state() == CheckState::Failing || has_losses(it))
     }
 
     pub(super) fn results(&self) -> Vec<CanaryResult> {
@@ -270,7 +387,12 @@ impl Verdicts {
                 .as_ref()
                 .filter(|it| it.traced_check == *check && state == CheckState::Failing);
             let location = trace.map(|trace| trace.finding.location.clone());
-            CanaryResult { check: check.clone(), state, location }
+            CanaryResult {
+                check: check.clone(),
+                state,
+                location,
+                attempts: history.attempts(check),
+            }
         };
         self.checks.iter().map(result).collect()
     }
@@ -312,7 +434,12 @@ mod tests {
                         family: Family::V4,
                         protocol,
                     };
-                    Sample { check, session: self.session, outcome }
+                    Sample {
+                        check,
+                        session: self.session,
+                        measurement: Measurement::from(outcome),
+                        cause: None,
+                    }
                 };
                 self.verdicts
                     .record(Transport::ALL.into_iter().zip(outcomes).map(sample), self.now);
@@ -378,7 +505,12 @@ mod tests {
             verdicts.defer_untestable([(&check, 0)].into_iter(), now);
             let is_probed = !verdicts.is_deferred(&check);
             probed_at.extend(is_probed.then_some(second));
-            let sample = Sample { check: check.clone(), session: 0, outcome: HostAlsoFails };
+            let sample = Sample {
+                check: check.clone(),
+                session: 0,
+                measurement: HostAlsoFails.into(),
+                cause: None,
+            };
             verdicts.record(is_probed.then_some(sample), now);
             let due = verdicts.due_for_trace(now);
             assert!(is_probed || due.is_empty(), "a trace sends probes too");
@@ -401,6 +533,30 @@ mod tests {
         let verdicts = &mut Verdicts::default();
         assert_eq!(probe_unreachable_target(verdicts, Evidence::Rule).len(), 3600);
         assert_eq!(verdicts.results()[0].state, Failing);
+    }
+
+    #[test]
+    fn a_known_cause_needs_no_trace_but_must_last() {
+        let (path, protocol) = (PodPath::DefaultRoute, Transport::Tcp);
+        let check = CanaryCheck { path, peer: None, family: Family::V4, protocol };
+        let (mut verdicts, start) = (Verdicts::default(), Instant::now());
+        let mut run = |second, outcome: Outcome, message: Option<&str>| {
+            let cause = message.map(|it| LossLocation { message: it.into(), hint: String::new() });
+            let sample =
+                Sample { check: check.clone(), session: 0, measurement: outcome.into(), cause };
+            let now = start + Duration::from_secs(second);
+            verdicts.record([sample], now);
+            let result = verdicts.results().remove(0);
+            (result.state, result.location.map(|it| it.message), verdicts.due_for_trace(now).len())
+        };
+        run(0, Answered, None);
+        for second in 1..=10 {
+            assert_eq!(run(second, Lost, Some("a")), (Retrying, None, 0));
+        }
+        assert_eq!(run(11, Lost, Some("a")), (Failing, Some("a".into()), 0));
+        assert_eq!(run(12, Lost, Some("b")), (Failing, Some("b".into()), 0));
+        assert_eq!(run(13, Lost, None), (Retrying, None, 1));
+        assert_eq!(run(14, Answered, None), (Verified, None, 0));
     }
 
     #[test]

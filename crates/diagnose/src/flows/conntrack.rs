@@ -10,8 +10,6 @@ use weft_netlink::conntrack::uapi::IPS_SEEN_REPLY;
 use weft_netlink::conntrack::{self, Entry, Filter, Tuple};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 
-use crate::canary::RecentAddresses;
-
 /// An address and a port. The port is 0 for protocols without ports.
 pub(super) type Socket = (IpAddr, u16);
 
@@ -47,13 +45,13 @@ pub(super) struct Connection {
 pub(super) fn dump(
     fast: &FastFlows,
     bytes: &FlowBytes,
-    canary: &RecentAddresses,
+    is_probe: impl Fn(&Tuple) -> bool,
     each: impl FnMut(&Connection),
 ) -> Result<(), NetlinkError> {
     let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
     let read_conntrack = |each: EachEntry<'_>| {
         conntrack::dump(&mut netfilter, Filter::All, |entry| {
-            if !canary.is_probe(&entry.original) {
+            if !is_probe(&entry.original) {
                 each(entry);
             }
         })

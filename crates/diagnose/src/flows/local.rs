@@ -207,8 +207,13 @@ fn take_snapshot(
     let bytes =
         fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
 
-    conntrack::dump(fast, &bytes, &network.canary, |connection| builder.add(connection))
-        .map_err(|why| format!("cannot read the conntrack table: {why}"))?;
+    conntrack::dump(
+        fast,
+        &bytes,
+        |it| network.is_canary_probe(it),
+        |connection| builder.add(connection),
+    )
+    .map_err(|why| format!("cannot read the conntrack table: {why}"))?;
     let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
     let interval =
         MIN_DUMP_INTERVAL.max(thread::cpu_time().saturating_sub(used) * DUMP_INTERVAL_FACTOR);

@@ -6,11 +6,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use weft_kube::services::nat::DNS_PORT;
+use weft_netlink::conntrack::Tuple;
 use weft_netlink::uapi::IPPROTO_UDP;
 use weft_overlay::connect::CLOSED_PORT;
 use weft_policy::nflog::protocol_name;
 use weft_proto::api::flows::{Flow, FlowEndpoint};
-use weft_proto::names::PROBE_PORT;
+use weft_proto::names::{ALL_CANARY_PORTS, PROBE_PORT};
 
 use super::conntrack::{Connection, Socket};
 
@@ -38,6 +40,16 @@ pub(super) struct PodNetwork {
 }
 
 impl PodNetwork {
+    /// Returns true if a connection with this original tuple is a probe of any node's canary.
+    pub(super) fn is_canary_probe(&self, tuple: &Tuple) -> bool {
+        let (from, to) = (tuple.source.ip(), tuple.destination);
+        let is_from_host = self.nodes.contains(&from)
+            && (to.port() == PROBE_PORT || self.nodes.contains(&to.ip()));
+        let is_query = to.port() == DNS_PORT && self.ranges.iter().any(|it| it.contains(&from));
+        ALL_CANARY_PORTS.contains(&tuple.source.port())
+            && (is_from_host || is_query || self.canary.is_involved_in(tuple))
+    }
+
     /// Returns true for weft's own traffic: the periodic probes, and those of `agent test`.
     fn is_probe(&self, connection: &Connection) -> bool {
         let Connection { protocol, client, server: (server, port), .. } = *connection;

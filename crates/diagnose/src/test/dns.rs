@@ -9,32 +9,17 @@ use tokio::net::UdpSocket;
 use weft_overlay::connect::{CONNECT_TIMEOUT, Outcome, elapsed_micros, source_address};
 use weft_proto::Family;
 
-const MAX_DNS_ATTEMPTS: u32 = 3;
+use crate::dns_message::{SERVFAIL, decode_response};
 
-/// Encodes a recursive query for a name's A record, without the leading transaction ID.
-pub fn encode_query(name: &str) -> Result<Vec<u8>, String> {
-    let mut bytes = vec![1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    for label in name.strip_suffix('.').unwrap_or(name).split('.') {
-        let plain = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
-        let length = u8::try_from(label.len()).ok().filter(|length| (1..=63).contains(length));
-        let length = length.filter(|_| plain && name.len() <= 253);
-        bytes.push(
-            length.ok_or("a DNS name is expected, such as kubernetes.default.svc.cluster.local")?,
-        );
-        bytes.extend(label.as_bytes());
-    }
-    // Type A, class IN. A name that has only an IPv6 address also gets a NOERROR response.
-    bytes.extend([0, 0, 1, 0, 1]);
-    Ok(bytes)
-}
+const MAX_DNS_ATTEMPTS: u32 = 3;
 
 /// Parses a response header. Returns `None` if it is not a response to the query with this `id`.
 pub(crate) fn parse_response(response: &[u8], id: [u8; 2], rtt_us: u32) -> Option<Outcome> {
-    let [flags, code] = *response.strip_prefix(&id)?.first_chunk()?;
+    let (response_id, code) = decode_response(response)?;
     let failed = |why: &str| Outcome::Failed(why.to_owned());
-    (flags & 0x80 != 0).then(|| match code & 0x0f {
+    (response_id.to_be_bytes() == id).then(|| match code {
         0 => Outcome::Open(rtt_us),
-        2 => failed("the server returned SERVFAIL"),
+        SERVFAIL => failed("the server returned SERVFAIL"),
         3 => failed("the server does not know the name (NXDOMAIN)"),
         5 => failed("the server returned REFUSED"),
         other => failed(&format!("the server returned response code {other}")),
@@ -44,7 +29,7 @@ pub(crate) fn parse_response(response: &[u8], id: [u8; 2], rtt_us: u32) -> Optio
 /// Queries a server from one of the node's `own` overlay addresses.
 pub(super) async fn query_server(own: &[IpAddr], server: SocketAddr, query: &[u8]) -> Outcome {
     let from = source_address(own, server.ip()).unwrap_or(Family::of(server.ip()).unspecified());
-    exchange(from, server, query).await.unwrap_or_else(|error| Outcome::Failed(error.to_string()))
+    exchange(from, server, query).await.unwrap_or_else(|error| Outcome::from_error(&error))
 }
 
 async fn exchange(from: IpAddr, server: SocketAddr, query: &[u8]) -> io::Result<Outcome> {
@@ -71,17 +56,6 @@ async fn exchange(from: IpAddr, server: SocketAddr, query: &[u8]) -> io::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn queries_are_encoded_per_rfc_1035() {
-        assert_eq!(
-            encode_query("a.bc.").unwrap(),
-            b"\x01\0\0\x01\0\0\0\0\0\0\x01a\x02bc\0\0\x01\0\x01"
-        );
-        for bad in ["", "a..b", "a b", &"x".repeat(64), &"x.".repeat(130)] {
-            assert!(encode_query(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn only_a_matching_response_is_accepted() {

@@ -27,7 +27,7 @@ use weft_proto::api::{Condition, Health, Reason};
 
 use crate::Diagnostics;
 
-pub use dns::encode_query;
+pub use crate::dns_message::encode_query;
 pub(crate) use probes::Runs;
 
 /// Maximum number of nodes in one test. Each node receives the list of all nodes in a single frame.
@@ -128,7 +128,7 @@ pub struct SendResults {
     #[serde(default)]
     pub(crate) endpoints: BTreeMap<SocketAddr, SocketAddr>,
     /// Absent if it was not requested, and in older releases.
-    #[serde(default)]
+    #[serde(default, with = "weft_proto::api::canary::between_nodes")]
     pub(crate) canary: Option<CanaryStatus>,
 }
 

@@ -195,6 +195,11 @@ impl Rule {
         self.meta(NFT_META_IIFGROUP, REG).equals(REG, &group.to_ne_bytes())
     }
 
+    /// Matches if there is an input interface, and it is not in this device group.
+    pub fn not_iif_group(self, group: u32) -> Self {
+        self.meta(NFT_META_IIFGROUP, REG).differs(REG, &group.to_ne_bytes())
+    }
+
     /// Matches if the output interface is in this device group.
     pub fn oif_group(self, group: u32) -> Self {
         self.meta(NFT_META_OIFGROUP, REG).equals(REG, &group.to_ne_bytes())

@@ -1,0 +1,125 @@
+//! Finds the cause of a round's failures: with a trace, or from what the lost flows have in common.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use weft_proto::Family;
+use weft_proto::api::canary::{CanaryResult, LossLocation, PodPath, Transport};
+use weft_proto::names::CANARY_RETRY_PORTS;
+
+use super::causes;
+use super::endpoint::Wiring;
+use super::explain::{Evidence, Finding};
+use super::loss::{Flow, LossWindow, Pattern};
+use super::packet::{Method, Probe};
+use super::plan::PlannedCheck;
+use super::round::Rounds;
+use super::verdicts::{Sample, Verdicts};
+use crate::kernel::routing::Routing;
+
+impl Rounds {
+    /// Traces at most one check that keeps losing its flows.
+    pub(super) async fn trace_failure(
+        &self,
+        wiring: &Wiring,
+        checks: &[PlannedCheck],
+        samples: &[Sample],
+        verdicts: &mut Verdicts,
+    ) {
+        let due = verdicts.due_for_trace(Instant::now());
+        let is_first =
+            |(planned, _): &(&PlannedCheck, &Sample)| due.first() == Some(&planned.check);
+        let Some((first, sample)) = checks.iter().zip(samples).find(is_first) else { return };
+        let probe @ Probe { from, to, protocol, method, .. } = first.probe;
+        let token = if method.uses_host_socket() {
+            wiring.socket.next_port(&CANARY_RETRY_PORTS).into()
+        } else {
+            wiring.socket.new_token(probe)
+        };
+        let is_sender = first.check.path != PodPath::FromNode;
+        let Some(mut finding) =
+            self.prober.trace(wiring, (probe, token), is_sender, first.peer).await
+        else {
+            return verdicts.record_reply(&first.check, Instant::now());
+        };
+        let packet = match (method, protocol) {
+            (Method::Query(_), _) => "DNS query",
+            (_, Transport::Tcp) => "TCP SYN",
+            (_, Transport::Udp) => "UDP datagram",
+        };
+        let subject = format!("A {packet} from {from} to {to} gets no answer: ");
+        finding.location.message.insert_str(0, &subject);
+        if let Some(location) =
+            self.explain_beyond_trace(first, &finding, &sample.measurement.flows)
+        {
+            finding.location = location;
+        }
+        verdicts.record_trace(&due, finding, Instant::now());
+    }
+
+    /// Names the DNS server or the NIC, if the trace has found no fault on the nodes.
+    fn explain_beyond_trace(
+        &self,
+        planned: &PlannedCheck,
+        finding: &Finding,
+        flows: &[Flow],
+    ) -> Option<LossLocation> {
+        let PlannedCheck { check, probe, .. } = planned;
+        match check.path {
+            PodPath::Dns if finding.evidence == Evidence::Forwarded => {
+                let endpoints = flows.iter().filter_map(|flow| flow.translation.endpoint).collect();
+                self.blame_dns_server(check.family, &endpoints)
+            }
+            // conntrack takes a packet with a wrong checksum for invalid, and many firewalls drop those.
+            PodPath::Offload
+                if finding.evidence != Evidence::Rule
+                    || finding.location.message.contains("invalid") =>
+            {
+                let (node, peer) = (&self.prober.config.node_name, check.peer.as_deref()?);
+                let uplink = self.find_uplink(planned).unwrap_or_else(|| "UPLINK".to_owned());
+                tracing::debug!(to = %probe.to, trace = finding.location.message, "suspecting offload");
+                Some(causes::broken_offload(node, peer, &uplink, flows))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the interface through which this node reaches a check's peer.
+    fn find_uplink(&self, planned: &PlannedCheck) -> Option<String> {
+        let peers = self.monitor.peer_addresses();
+        let (_, address) = peers.into_iter().find(|(node, _)| Some(*node) == planned.peer)?;
+        let any_source = Family::of(address).unspecified();
+        Some(Routing::open().ok()?.lookup(any_source, None, address).ok()?.device)
+    }
+
+    fn blame_dns_server(
+        &self,
+        family: Family,
+        endpoints: &BTreeSet<SocketAddr>,
+    ) -> Option<LossLocation> {
+        let target = self.dns.target(family)?;
+        let frontend = self.dns.frontend(target.cluster_ip)?;
+        causes::silent_dns_server(&self.prober.config.node_name, &target, &frontend, endpoints)
+    }
+
+    pub(super) fn explain_partial_loss(
+        &self,
+        result: &CanaryResult,
+        window: Option<&LossWindow>,
+    ) -> Option<LossLocation> {
+        let pattern = window?.find_pattern();
+        let dns_cause = match (&pattern, result.check.path) {
+            (Pattern::Endpoints(endpoints), PodPath::Dns) => {
+                self.blame_dns_server(result.check.family, endpoints)
+            }
+            _ => None,
+        };
+        Some(causes::explain_partial_loss(
+            &self.prober.config.node_name,
+            result.attempts?,
+            &pattern,
+            dns_cause,
+        ))
+    }
+}

@@ -1,0 +1,207 @@
+//! Sends the probes of a round's checks, and finds out what a loss means on each path.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{FutureExt, join_all};
+use tokio::net::UdpSocket;
+use tokio::time::{sleep, timeout};
+use weft_host::lock;
+use weft_overlay::connect;
+use weft_proto::Family;
+use weft_proto::api::canary::{LossLocation, PodPath, Transport};
+
+use super::causes;
+use super::dns::Admission;
+use super::endpoint::Wiring;
+use super::host::has_route_to;
+use super::loss::Flow;
+use super::packet::Probe;
+use super::plan::PlannedCheck;
+use super::prober::{CONTROL_TIMEOUT, Request};
+use super::round::Rounds;
+use super::verdicts::{Measurement, Outcome, Sample, Verdicts};
+
+/// How much longer a DNS server may take to answer than other targets. Resolvers wait for five seconds.
+const DNS_EXTRA_TIMEOUT: Duration = Duration::from_millis(1250);
+/// Average interval between the requests that find out whether the API server is up.
+const API_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Enough for each round that leads to a verdict.
+const MAX_API_CHECK_BURST: u32 = 4;
+
+impl Rounds {
+    /// Returns a sample for each check. All have the same path and peer.
+    pub(super) async fn measure(
+        &self,
+        wiring: &Wiring,
+        checks: &[PlannedCheck],
+        verdicts: &Verdicts,
+    ) -> Vec<Sample> {
+        let Some(first) = checks.first() else { return Vec::new() };
+        let probes =
+            Vec::from_iter(checks.iter().map(|it| (it.probe, verdicts.flow_count(&it.check))));
+        let measurements = match (first.check.path, first.peer) {
+            (PodPath::FromNode, Some(peer)) => {
+                let request = Request::Send(probes.into_iter().map(|(probe, _)| probe).collect());
+                let mut outcomes: Vec<Outcome> =
+                    self.prober.call(peer, &request).await.unwrap_or_default();
+                outcomes.resize(checks.len(), Outcome::Inconclusive);
+                outcomes.into_iter().map(Measurement::from).collect()
+            }
+            (_, Some(peer)) => self.prober.send_to_peer(wiring, peer, &probes).await,
+            (path, None) => {
+                let measure = |probe| self.measure_without_peer(wiring, path, probe);
+                let results = join_all(probes.into_iter().map(measure)).await;
+                let samples = checks.iter().zip(results);
+                return samples
+                    .map(|(planned, (measured, cause))| self.to_sample(planned, measured, cause))
+                    .collect();
+            }
+        };
+        checks
+            .iter()
+            .zip(measurements)
+            .map(|(planned, it)| self.to_sample(planned, it, None))
+            .collect()
+    }
+
+    /// Returns a measurement, and the cause of a total loss if that needs no trace.
+    async fn measure_without_peer(
+        &self,
+        wiring: &Wiring,
+        path: PodPath,
+        (probe, flow_count): (Probe, usize),
+    ) -> (Measurement, Option<LossLocation>) {
+        let send = self.prober.send(wiring, (probe, flow_count), self.control(path, probe).boxed());
+        match path {
+            PodPath::Dns => self.measure_dns(probe, send).await,
+            PodPath::DefaultRoute if !has_route_to(probe.to.ip()) => {
+                let cause = causes::lost_default_route(
+                    &self.prober.config.node_name,
+                    Family::of(probe.from),
+                );
+                (Outcome::Lost.into(), Some(cause))
+            }
+            _ => (send.await, None),
+        }
+    }
+
+    /// Runs `send`, unless the cluster's objects already decide the outcome.
+    async fn measure_dns(
+        &self,
+        probe: Probe,
+        send: impl Future<Output = Measurement>,
+    ) -> (Measurement, Option<LossLocation>) {
+        if let Some(decided) = self.decide_dns(probe).await {
+            if decided.1.is_some() {
+                self.dns.refresh_after_loss().await;
+            }
+            return decided;
+        }
+        let measurement = send.await;
+        if !measurement.flows.iter().any(Flow::is_lost) {
+            return (measurement, None);
+        }
+        // The control has read the Service again.
+        if let Some(decided) = self.decide_dns(probe).await {
+            return decided;
+        }
+        let known = self.dns.target(Family::of(probe.from)).zip(self.dns.frontend(probe.from));
+        let cause = known.filter(|_| measurement.outcome == Outcome::Lost).and_then(
+            |(target, frontend)| {
+                causes::explain_dns_outage(
+                    &self.prober.config.node_name,
+                    &target,
+                    &frontend,
+                    &measurement.flows,
+                )
+            },
+        );
+        (measurement, cause)
+    }
+
+    async fn decide_dns(&self, probe: Probe) -> Option<(Measurement, Option<LossLocation>)> {
+        if self.dns.is_absent() {
+            return Some((Outcome::Lost.into(), Some(causes::deleted_dns_service())));
+        }
+        let Some(target) =
+            self.dns.target(Family::of(probe.from)).filter(|it| it.server == probe.to)
+        else {
+            return Some((Outcome::Inconclusive.into(), None));
+        };
+        // A cache is on the host, so it stands between the canary and the policies.
+        let admission =
+            if target.is_cache { Admission::Open } else { self.dns.admission(probe.from).await };
+        match admission {
+            Admission::Open => None,
+            Admission::Selective => Some((Outcome::Inconclusive.into(), None)),
+            Admission::Closed(policies) => {
+                Some((Outcome::Lost.into(), Some(causes::closed_dns_pods(&policies))))
+            }
+        }
+    }
+
+    /// Finds out what it means that a probe has no reply, by contacting its target from the host.
+    async fn control(&self, path: PodPath, probe: Probe) -> Outcome {
+        match path {
+            // The peer is silent. Otherwise `send_to_peer` has the control.
+            PodPath::ToNode => Outcome::HostAlsoFails,
+            PodPath::Egress if !host_gets_reply(probe).await => Outcome::HostAlsoFails,
+            PodPath::Service if !self.is_api_server_up(probe).await => Outcome::Inconclusive,
+            PodPath::Dns => {
+                tokio::join!(self.dns.refresh_after_loss(), sleep(DNS_EXTRA_TIMEOUT));
+                Outcome::Lost
+            }
+            _ => Outcome::Lost,
+        }
+    }
+
+    async fn is_api_server_up(&self, probe: Probe) -> bool {
+        let Some(kube) = &self.kube else { return host_gets_reply(probe).await };
+        let permit = lock(&self.api_check).rate_limit.take(
+            API_CHECK_INTERVAL,
+            MAX_API_CHECK_BURST,
+            Instant::now(),
+        );
+        if permit.is_ok() {
+            let response = timeout(CONTROL_TIMEOUT, kube.own_node()).await;
+            lock(&self.api_check).was_up = response.is_ok_and(|it| it.is_ok());
+        }
+        lock(&self.api_check).was_up
+    }
+
+    fn to_sample(
+        &self,
+        planned: &PlannedCheck,
+        mut measurement: Measurement,
+        cause: Option<LossLocation>,
+    ) -> Sample {
+        let PlannedCheck { check, peer, session, .. } = planned.clone();
+        // A checksum fault also stops the tunnel's probes, and only this check can name it.
+        let is_tunnel_down =
+            |peer| check.path != PodPath::Offload && self.monitor.is_tunnel_down(peer);
+        if measurement.outcome == Outcome::Lost && peer.is_some_and(is_tunnel_down) {
+            measurement.outcome = Outcome::HostAlsoFails;
+        }
+        if measurement.outcome != Outcome::Answered {
+            let outcome = measurement.outcome;
+            tracing::debug!(%check, peer = check.peer, ?outcome, "the canary got no reply");
+        }
+        Sample { check, session, measurement, cause }
+    }
+}
+
+async fn host_gets_reply(probe: Probe) -> bool {
+    if probe.protocol == Transport::Tcp {
+        let outcome = connect::try_tcp(&[], probe.to, CONTROL_TIMEOUT).await;
+        return matches!(outcome, connect::Outcome::Open(_));
+    }
+    let exchange = async {
+        let socket =
+            UdpSocket::bind(SocketAddr::new(Family::of(probe.from).unspecified(), 0)).await?;
+        socket.connect(probe.to).await?;
+        socket.send(&probe.request(0, rand::random()).udp_payload()).await?;
+        socket.recv(&mut [0; 64]).await
+    };
+    timeout(CONTROL_TIMEOUT, exchange).await.is_ok_and(|received| received.is_ok())
+}
