@@ -1,8 +1,10 @@
 //! A wrong setting fails the readiness probe, so that a rollout stops at the first node.
 
 use anyhow::ensure;
+use serde_json::json;
 use weft_proto::api::Reason;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
+use weft_tests::services::service;
 use weft_tests::{Cluster, Node, Result, wait_until};
 
 fn passes_readiness_probe(node: &Node) -> Result<bool> {
@@ -19,11 +21,15 @@ fn wait_for_record(node: &Node, check: &str, is_passing: bool) -> Result {
 
 /// Restarts the agent with additional settings, and waits until it can start pods.
 fn restart_with(node: &mut Node, settings: &[(&str, &str)]) -> Result {
+    node.terminate()?;
+    start_with(node, settings)
+}
+
+fn start_with(node: &mut Node, settings: &[(&str, &str)]) -> Result {
     let original = node.spec().env.clone();
     node.spec_mut()
         .env
         .extend(settings.iter().map(|(name, value)| ((*name).into(), (*value).into())));
-    node.terminate()?;
     node.start()?;
     node.spec_mut().env = original;
     node.wait_ready(CONDITION_TIMEOUT).map(drop)
@@ -105,4 +111,29 @@ fn a_harmless_change_passes_and_an_earlier_outage_holds_nothing() -> Result {
     wait_for_record(node, check, false)?;
     restart_with(node, &[("MTU", "1300")])?;
     wait_for_probe(node)
+}
+
+#[test]
+fn a_variable_that_vanishes_while_it_is_in_use_stops_the_rollout() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).kubernetes().stopped().start()?;
+    let range = ("LOAD_BALANCER_RANGE", "172.31.117.200-172.31.117.210");
+    let spec = json!({"type": "LoadBalancer", "clusterIP": "10.96.0.20", "ports": [{"port": 80}]});
+    cluster.api()?.put(&service("web", &spec))?;
+    let node = cluster.node_mut(1);
+    start_with(node, &[range])?;
+    wait_until("an address", CONDITION_TIMEOUT, || {
+        Ok(node.status()?.load_balancer.is_some_and(|it| !it.addresses.is_empty()))
+    })?;
+    wait_for_record(node, range.0, true)?;
+    for _ in 0..2 {
+        restart_with(node, &[("MTU", "1400")])?;
+        let held = wait_condition(node, &Reason::RolloutHeld)?;
+        ensure!(held.hint.ends_with("LOAD_BALANCER_RANGE=off"), "{held:?}");
+        ensure!(!passes_readiness_probe(node)?);
+    }
+    for settings in [&[range][..], &[("LOAD_BALANCER", "off")]] {
+        restart_with(node, settings)?;
+        wait_for_probe(node)?;
+    }
+    Ok(())
 }

@@ -4,10 +4,15 @@
 //! it fails its readiness probe until each recorded check has passed once. It leaves the record unchanged
 //! until then, so an agent that is rolled back is ready at once. A check that was already failing is not in
 //! the record, so the rollout that repairs it proceeds.
+//!
+//! The agent also fails the probe if a variable has vanished whose feature was in use, because that
+//! removes the feature's checks with it.
+
+mod switches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -19,23 +24,54 @@ use weft_proto::api::canary::CheckState;
 use weft_proto::api::{Condition, Health, MemberStatus, Reason, Status};
 use weft_proto::names::fnv64;
 
+use self::switches::{SWITCHES, Switch};
+
 const RECORD_FILE: &str = "rollout.json";
 /// How long a check must fail or be absent before that counts. This agent or a peer may just have started.
 const SETTLING_PERIOD: Duration = Duration::from_secs(15);
 /// How many times per interval the gate is updated while it waits for checks to pass.
 const UPDATES_WHILE_SETTLING: u32 = 20;
+/// For this time after a change, a return to the exact previous settings is an undo, and no loss.
+const UNDO_PERIOD: Duration = Duration::from_secs(24 * 3600);
 /// Reduces the cluster key's hash to 16 bits, which reveal a change but not the key. It is a prime, so
 /// that the result depends on all bits of the hash.
 const KEY_HASH_MODULUS: u64 = 65_521;
 
 /// Whether each check that applies to this node passes, by name.
 type Checks = BTreeMap<String, bool>;
+/// A hash of each setting that is not a default, and of the binary.
+type Settings = BTreeMap<String, u64>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// A hash of each setting that is not a default, and of the binary.
-    settings: BTreeMap<String, u64>,
+    settings: Settings,
     passing: BTreeSet<String>,
+    /// The variables whose feature is in use. An older agent does not record them.
+    #[serde(default)]
+    in_use: Option<BTreeSet<String>>,
+    /// The settings before the last change, and the time of that change in milliseconds since the epoch.
+    #[serde(default)]
+    replaced: Option<(Settings, u64)>,
+}
+
+impl Record {
+    /// Returns the recorded variables that are missing from `settings`, although their feature was in use.
+    fn list_vanished(&self, settings: &Settings, now_ms: u64) -> Vec<&'static Switch> {
+        let is_undo = self.replaced.as_ref().is_some_and(|(earlier, at_ms)| {
+            earlier == settings
+                && Duration::from_millis(now_ms.saturating_sub(*at_ms)) < UNDO_PERIOD
+        });
+        let was_in_use = |switch: &Switch, value: u64| match &self.in_use {
+            Some(names) => names.contains(switch.name),
+            None => value != hash_value(switch.off),
+        };
+        let has_vanished = |switch: &&Switch| {
+            let previous =
+                self.settings.get(switch.name).filter(|_| !settings.contains_key(switch.name));
+            !is_undo && previous.is_some_and(|value| was_in_use(switch, *value))
+        };
+        SWITCHES.iter().filter(has_vanished).collect()
+    }
 }
 
 /// The decisions of the gate, without I/O.
@@ -46,6 +82,8 @@ struct Gate {
     changed: BTreeSet<String>,
     /// The checks that have not passed since that change.
     awaited: BTreeSet<String>,
+    /// The variables that have vanished, each with the value that turns its feature off. Only a restart clears them.
+    vanished: BTreeMap<&'static str, &'static str>,
     /// The uptime at which an awaited check was last seen failing.
     last_failure: Duration,
     /// The uptime at which each check last passed.
@@ -53,13 +91,31 @@ struct Gate {
 }
 
 impl Gate {
-    fn new(previous: Record, settings: BTreeMap<String, u64>) -> Self {
+    /// `is_intended` tells whether the absence of a variable is deliberate.
+    fn new(
+        previous: Record,
+        settings: Settings,
+        is_intended: impl Fn(&Switch) -> bool,
+        now_ms: u64,
+    ) -> Self {
+        let vanished =
+            previous.list_vanished(&settings, now_ms).into_iter().filter(|it| !is_intended(it));
+        let vanished = vanished.map(|switch| (switch.name, switch.off)).collect();
         let names = settings.keys().chain(previous.settings.keys());
         let differs = |name: &&String| settings.get(*name) != previous.settings.get(*name);
         let changed = BTreeSet::from_iter(names.filter(differs).cloned());
         let awaited = if changed.is_empty() { BTreeSet::new() } else { previous.passing.clone() };
+        let is_replaced = !changed.is_empty() && !previous.settings.is_empty();
+        let replaced =
+            if is_replaced { Some((previous.settings, now_ms)) } else { previous.replaced };
         Self {
-            record: Record { settings, ..previous },
+            record: Record {
+                settings,
+                passing: previous.passing,
+                in_use: previous.in_use,
+                replaced,
+            },
+            vanished,
             changed,
             awaited,
             last_failure: Duration::ZERO,
@@ -83,7 +139,7 @@ impl Gate {
         }
         let last_passed = |name: &String| self.last_passed.get(name).copied().unwrap_or_default();
         self.record.passing.retain(|name| uptime < last_passed(name) + SETTLING_PERIOD);
-        self.awaited.is_empty().then_some(&self.record)
+        (self.awaited.is_empty() && self.vanished.is_empty()).then_some(&self.record)
     }
 }
 
@@ -111,23 +167,30 @@ fn list_checks(status: &Status, has_reached_api_server: bool, has_peers: bool) -
     checks
 }
 
-/// Hashes each setting that is not a default, and the binary.
-fn hash_settings(config: &Config) -> BTreeMap<String, u64> {
-    let hash = |value: &str| fnv64(&[value.as_bytes()]);
+fn hash_value(value: &str) -> u64 {
+    fnv64(&[value.as_bytes()])
+}
+
+fn hash_settings(config: &Config) -> Settings {
     let given =
         config.values.iter().filter(|it| matches!(it.source, Source::Env(_) | Source::Flag(_)));
-    let mut hashes = BTreeMap::from_iter(given.map(|it| (it.name.to_owned(), hash(&it.value))));
+    let mut hashes =
+        BTreeMap::from_iter(given.map(|it| (it.name.to_owned(), hash_value(&it.value))));
     // `config.values` redacts the cluster key, so hash the real value.
-    let key_hash = hash(&config.password.join("\n")) % KEY_HASH_MODULUS;
+    let key_hash = hash_value(&config.password.join("\n")) % KEY_HASH_MODULUS;
     hashes.entry("PASSWORD".to_owned()).and_modify(|it| *it = key_hash);
     // Builds from source share a version number, but rarely have the same file size.
     let size = std::fs::metadata("/proc/self/exe").map_or(0, |binary| binary.len());
-    hashes.insert("the version".to_owned(), hash(&format!("{} {size}", env!("CARGO_PKG_VERSION"))));
+    hashes.insert(
+        "the version".to_owned(),
+        hash_value(&format!("{} {size}", env!("CARGO_PKG_VERSION"))),
+    );
     hashes
 }
 
 /// The gate and its file.
 pub(crate) struct RolloutGate {
+    config: Arc<Config>,
     path: PathBuf,
     started: Instant,
     kube: Option<Kube>,
@@ -137,19 +200,36 @@ pub(crate) struct RolloutGate {
 }
 
 impl RolloutGate {
-    pub(crate) fn open(config: &Config, kube: Option<Kube>, consensus: ConsensusHandle) -> Self {
+    pub(crate) fn open(
+        config: Arc<Config>,
+        kube: Option<Kube>,
+        consensus: ConsensusHandle,
+    ) -> Self {
         let path = config.state_dir.join(RECORD_FILE);
         let stored: Record =
             files::read_json_or_none(&path, "this start is not compared with the previous one")
                 .unwrap_or_default();
         let previous = if config.rollout_gate { stored.clone() } else { Record::default() };
-        let gate = Mutex::new(Gate::new(previous, hash_settings(config)));
-        Self { path, started: Instant::now(), kube, consensus, gate, stored: Mutex::new(stored) }
+        // An empty value counts as the default, but someone has written it.
+        let is_intended =
+            |it: &Switch| (it.is_superseded)(&config) || std::env::var_os(it.name).is_some();
+        let gate =
+            Mutex::new(Gate::new(previous, hash_settings(&config), is_intended, machine::now_ms()));
+        Self {
+            config,
+            path,
+            started: Instant::now(),
+            kube,
+            consensus,
+            gate,
+            stored: Mutex::new(stored),
+        }
     }
 
-    /// Returns the checks that keep the agent from being ready.
+    /// Returns the variables and the checks that keep the agent from being ready.
     pub(crate) fn awaited(&self) -> Vec<String> {
-        lock(&self.gate).awaited.iter().cloned().collect()
+        let gate = lock(&self.gate);
+        gate.vanished.keys().map(ToString::to_string).chain(gate.awaited.iter().cloned()).collect()
     }
 
     /// Keeps the gate up to date until the next tick of `interval`. Returns the status at that tick, so
@@ -172,6 +252,9 @@ impl RolloutGate {
 
     pub(crate) fn condition(&self) -> Option<Condition> {
         let gate = lock(&self.gate);
+        if !gate.vanished.is_empty() {
+            return Some(vanished_condition(&gate.vanished));
+        }
         if gate.awaited.is_empty() || gate.last_failure < SETTLING_PERIOD {
             return None;
         }
@@ -197,7 +280,10 @@ impl RolloutGate {
         // The status does not list members that have refused this agent since it started.
         let has_peers = self.consensus.ledger().members().count() > 1;
         let checks = list_checks(status, has_reached_api_server, has_peers);
+        let in_use = SWITCHES.iter().filter(|switch| (switch.is_in_use)(&self.config, status));
+        let in_use = Some(in_use.map(|switch| switch.name.to_owned()).collect());
         let record = lock(&self.gate).update(&checks, self.started.elapsed()).cloned();
+        let record = record.map(|record| Record { in_use, ..record });
         let Some(record) = record.filter(|record| *record != *lock(&self.stored)) else { return };
         let path = self.path.clone();
         let write = move || files::replace_json(&path, &record).map(|()| record);
@@ -208,6 +294,24 @@ impl RolloutGate {
     }
 }
 
+fn vanished_condition(vanished: &BTreeMap<&str, &str>) -> Condition {
+    let names = Vec::from_iter(vanished.keys().copied()).join(", ");
+    let explicit =
+        Vec::from_iter(vanished.iter().map(|(name, off)| format!("{name}={off}"))).join(" ");
+    Condition::new(
+        Health::Degraded,
+        Reason::RolloutHeld,
+        format!(
+            "these variables were in use, and are no longer set: {names}. The agent fails its readiness probe, \
+             so the rollout stops at this node"
+        ),
+        format!(
+            "set them again, or undo the change; `helm upgrade` without all values drops them. To do without \
+             them on purpose, set {explicit}"
+        ),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use weft_config::{Flags, MapEnv};
@@ -215,7 +319,77 @@ mod tests {
     use super::*;
 
     fn start(previous: &Record, mtu: u64) -> Gate {
-        Gate::new(previous.clone(), [("MTU".to_owned(), mtu)].into())
+        Gate::new(previous.clone(), [("MTU".to_owned(), mtu)].into(), |_| false, 0)
+    }
+
+    /// Starts an agent with these variables after this many hours. Returns its record, or the vanished variables.
+    fn restart(
+        previous: &Record,
+        variables: &[(&str, &str)],
+        hours: u64,
+    ) -> Result<Record, Vec<&'static str>> {
+        let config = Config::parse(&MapEnv::new(variables.iter().copied()), &Flags::new()).unwrap();
+        let is_intended = |switch: &Switch| (switch.is_superseded)(&config);
+        let mut gate =
+            Gate::new(previous.clone(), hash_settings(&config), is_intended, hours * 3_600_000);
+        update(&mut gate, 60, &[]).ok_or_else(|| gate.vanished.into_keys().collect())
+    }
+
+    #[test]
+    fn each_switch_holds_the_rollout_if_it_vanishes_and_passes_if_it_is_turned_off() {
+        let values = [
+            "on",
+            "192.0.2.240/28",
+            "all",
+            "require",
+            "db=10.47.0.0/24",
+            "off",
+            "192.0.2.0/24",
+            "keep",
+            "0",
+            "shop",
+            "on",
+        ];
+        for (Switch { name, off, .. }, value) in SWITCHES.iter().zip(values) {
+            let record = restart(&Record::default(), &[(name, value)], 0).unwrap();
+            assert_eq!(restart(&record, &[("MTU", "1400")], 1), Err(vec![*name]));
+            let turned_off = restart(&record, &[(name, off)], 1).unwrap();
+            assert!(restart(&turned_off, &[], 2).is_ok(), "{name}");
+            let unused = Record { in_use: Some(BTreeSet::new()), ..record };
+            assert!(restart(&unused, &[], 1).is_ok(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_variable_may_vanish_if_another_one_decides() {
+        let range = ("LOAD_BALANCER_RANGE", "192.0.2.240/28");
+        for (before, after) in [
+            (&[range][..], ("LOAD_BALANCER", "off")),
+            (&[range, ("LOAD_BALANCER", "on")], range),
+            (&[("POLICY_AUDIT", "shop")], ("FLOW_HISTORY", "off")),
+            (&[("FLOW_HISTORY", "on")], ("POLICY_AUDIT", "shop")),
+        ] {
+            let record = restart(&Record::default(), before, 0).unwrap();
+            assert!(restart(&record, &[after], 1).is_ok(), "{before:?}");
+        }
+    }
+
+    #[test]
+    fn the_prompt_undo_of_a_new_variable_passes() {
+        let original = restart(&Record::default(), &[], 0).unwrap();
+        let changed = restart(&original, &[("MASQUERADE", "off")], 100).unwrap();
+        let restarted = restart(&changed, &[("MASQUERADE", "off")], 101).unwrap();
+        assert!(restart(&restarted, &[], 102).is_ok());
+        assert!(restart(&restarted, &[("MTU", "1400")], 102).is_err());
+        assert!(restart(&restarted, &[], 124).is_err());
+    }
+
+    #[test]
+    fn the_record_of_the_first_gate_opens() {
+        let json = r#"{"settings":{"ENCRYPTION":1,"the version":2},"passing":["mesh"]}"#;
+        let record: Record = serde_json::from_str(json).unwrap();
+        assert_eq!(record.passing, ["mesh".to_owned()].into());
+        assert_eq!(restart(&record, &[], 0), Err(vec!["ENCRYPTION"]));
     }
 
     fn update(gate: &mut Gate, seconds: u64, checks: &[(&str, bool)]) -> Option<Record> {
