@@ -1,4 +1,4 @@
-//! A stand-in for a site's DNS server.
+//! A stand-in for a site's or a cluster's DNS server.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use hickory_proto::op::{Message, OpCode, ResponseCode};
 use hickory_proto::rr::{RData, Record};
+use weft_lab::netns::Netns;
 
 use crate::{Cluster, WAIT_TIMEOUT};
 
@@ -30,6 +31,7 @@ pub struct SiteDns {
 struct Zone {
     records: Mutex<Vec<(String, IpAddr)>>,
     queries: Mutex<Vec<String>>,
+    is_failing: AtomicBool,
     stopped: AtomicBool,
 }
 
@@ -40,9 +42,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl SiteDns {
     /// Starts a server that knows no names.
     pub fn start(cluster: &Cluster) -> Result<Self> {
-        let address = cluster.plan.gateway;
-        let udp = cluster.underlay().run(|| UdpSocket::bind((address, 53)))??;
-        let tcp = cluster.underlay().run(|| TcpListener::bind((address, 53)))??;
+        Self::start_at(&cluster.underlay(), cluster.plan.gateway)
+    }
+
+    /// Like [`Self::start`], in another network namespace.
+    pub fn start_at(netns: &Netns, address: IpAddr) -> Result<Self> {
+        let udp = netns.run(|| UdpSocket::bind((address, 53)))??;
+        let tcp = netns.run(|| TcpListener::bind((address, 53)))??;
         udp.set_read_timeout(Some(POLL_INTERVAL))?;
         tcp.set_nonblocking(true)?;
         let zone = Arc::<Zone>::default();
@@ -59,6 +65,11 @@ impl SiteDns {
     /// Adds an A or AAAA record.
     pub fn add(&self, name: &str, address: IpAddr) {
         lock(&self.zone.records).push((normalize(name), address));
+    }
+
+    /// Sets whether the server answers all queries with SERVFAIL.
+    pub fn set_failing(&self, is_failing: bool) {
+        self.zone.is_failing.store(is_failing, Ordering::Relaxed);
     }
 
     /// Returns the names of all queries so far, in lowercase and without the final dot.
@@ -125,6 +136,9 @@ impl Zone {
                 let owner = query.name().clone();
                 response.add_answer(Record::from_rdata(owner, RECORD_TTL_SECONDS, data));
             }
+        }
+        if self.is_failing.load(Ordering::Relaxed) {
+            response.metadata.response_code = ResponseCode::ServFail;
         }
         lock(&self.queries).push(name);
         Ok(response.to_vec()?)

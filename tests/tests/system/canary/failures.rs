@@ -1,5 +1,7 @@
 //! Status reports an outage whatever its cause, and names the place.
 
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
 use weft_proto::api::{Health, Reason};
 use weft_tests::conditions::{CONDITION_TIMEOUT, find_condition, wait_healthy};
@@ -9,9 +11,13 @@ use super::testbed::{HostChange, Testbed, wait_verified};
 use crate::diagnose::wait_for_output;
 
 /// Waits for a `PodPathFailing` condition that contains all `parts`.
-fn wait_for_failure(node: &Node, parts: &[&str]) -> Result {
+pub(super) fn wait_for_failure(node: &Node, parts: &[&str]) -> Result {
+    wait_for_failure_within(node, parts, CONDITION_TIMEOUT)
+}
+
+pub(super) fn wait_for_failure_within(node: &Node, parts: &[&str], timeout: Duration) -> Result {
     let mut text = String::new();
-    let elapsed = wait_until(&format!("a failure with {parts:?}"), CONDITION_TIMEOUT, || {
+    let elapsed = wait_until(&format!("a failure with {parts:?}"), timeout, || {
         let status = node.status()?;
         let found = find_condition(&status, &Reason::PodPathFailing);
         let found = found.with_context(|| format!("{:?}", status.canary))?;
@@ -23,7 +29,7 @@ fn wait_for_failure(node: &Node, parts: &[&str]) -> Result {
     Ok(())
 }
 
-fn check_outages(cases: &[(HostChange, &[&str])]) -> Result {
+pub(super) fn check_outages(cases: &[(HostChange, &[&str])]) -> Result {
     let testbed = Testbed::start()?;
     for (change, expected) in cases {
         testbed.wait_verified()?;
@@ -36,7 +42,7 @@ fn check_outages(cases: &[(HostChange, &[&str])]) -> Result {
     wait_healthy(testbed.cluster.nodes())
 }
 
-fn filter(hook: &str, rule: &str) -> HostChange {
+pub(super) fn filter(hook: &str, rule: &str) -> HostChange {
     HostChange::nftables(&format!("filter hook {hook} priority -150; {rule}"))
 }
 
@@ -166,7 +172,7 @@ fn a_single_node_without_pods_is_tested_and_a_path_can_be_exempt() -> Result {
     let mut cluster = Cluster::builder().nodes(1).start()?;
     let node = cluster.node_mut(1);
     wait_for_output(node, "status", 0, &["verified: local"])?;
-    wait_for_output(node, "test", 0, &["PASSED", "3 new connections"])?;
+    wait_for_output(node, "test", 0, &["PASSED", "5 new connections"])?;
     node.exec(&["sh", "-c", &filter("forward", "meta l4proto udp drop").apply])?;
     wait_for_output(
         node,
@@ -178,7 +184,7 @@ fn a_single_node_without_pods_is_tested_and_a_path_can_be_exempt() -> Result {
 
     node.spec_mut().env.push(("CANARY_SKIP".into(), "local/udp".into()));
     node.restart()?;
-    wait_verified(node, 2)?;
+    wait_verified(node, 4)?;
     wait_healthy([&*node])?;
     node.spec_mut().env.push(("CANARY_SKIP".into(), "all".into()));
     node.restart()?;
@@ -190,5 +196,5 @@ fn a_single_node_without_pods_is_tested_and_a_path_can_be_exempt() -> Result {
 #[test]
 fn all_paths_are_verified_without_ipv4() -> Result {
     let cluster = Cluster::builder().nodes(2).without_ipv4().start()?;
-    wait_verified(cluster.node(1), 8).map(drop)
+    wait_verified(cluster.node(1), 12).map(drop)
 }

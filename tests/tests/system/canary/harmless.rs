@@ -27,8 +27,8 @@ fn pods_get_every_address_including_those_of_the_canaries() -> Result {
     let cluster =
         Cluster::builder().nodes(2).range("10.32.0.0/28").env("LEASE_COOLDOWN", "1s").start()?;
     let pods = cluster.add_pods_on(&[1, 2])?;
-    let mut borrowed = wait_verified(cluster.node(1), 8)?.addresses;
-    borrowed.extend(wait_verified(cluster.node(2), 8)?.addresses);
+    let mut borrowed = wait_verified(cluster.node(1), 12)?.addresses;
+    borrowed.extend(wait_verified(cluster.node(2), 12)?.addresses);
     let more = cluster.add_pods_on(&[1; 10])?;
     for address in borrowed {
         ensure!(more.iter().any(|pod| pod.address() == address), "no pod has {address}");
@@ -41,7 +41,7 @@ fn pods_get_every_address_including_those_of_the_canaries() -> Result {
         ensure!(node.exec(&["ip", "route", "show", "dev", "weft-canary"])?.trim().is_empty());
     }
     more[0].detach()?;
-    ensure!(wait_verified(cluster.node(1), 3)?.addresses == [more[0].address()]);
+    ensure!(wait_verified(cluster.node(1), 5)?.addresses == [more[0].address()]);
     Ok(())
 }
 
@@ -59,8 +59,8 @@ fn default_deny_does_not_apply_and_no_flow_is_shown() -> Result {
     }
     lab.converge()?;
     let node = lab.cluster.node(1);
-    let address = wait_verified(node, 12)?.addresses[0].to_string();
-    wait_for_output(node, "test", 0, &["36 new connections from a pod's address got an answer\n"])?;
+    let address = wait_verified(node, 16)?.addresses[0].to_string();
+    wait_for_output(node, "test", 0, &["48 new connections from a pod's address got an answer\n"])?;
     let flows = run_agent(node, "flows --all -o json")?;
     flows.assert_output(0, &[])?;
     ensure!(node.exec(&["conntrack", "-L"])?.contains(&address));
@@ -84,13 +84,13 @@ fn wait_for_count(node: &Node, what: &str, count: usize) -> Result {
 fn a_frozen_peer_and_a_deleted_veth_raise_no_alarm() -> Result {
     let cluster = Cluster::builder().nodes(2).start()?;
     let (node, peer) = (cluster.node(1), cluster.node(2));
-    wait_for_count(node, "all checks", 8)?;
+    wait_for_count(node, "all checks", 12)?;
     peer.freeze()?;
-    wait_for_count(node, "only the local checks", 3)?;
+    wait_for_count(node, "only the local checks", 5)?;
     node.exec(&["ip", "link", "del", "weft-canary"])?;
     peer.exec(&["ip", "route", "flush", "dev", "weft-canary"])?;
     peer.thaw()?;
-    wait_for_count(node, "the repairs", 8)
+    wait_for_count(node, "the repairs", 12)
 }
 
 /// Returns a cluster of two nodes with an API server, whose agents have not started yet.
@@ -100,7 +100,7 @@ fn stopped_kubernetes_cluster() -> Result<Cluster> {
 
 fn start_agents(cluster: &mut Cluster) -> Result {
     [1, 2].into_iter().try_for_each(|number| cluster.node_mut(number).start().map(drop))?;
-    cluster.nodes().iter().try_for_each(|node| wait_verified(node, 9).map(drop))
+    cluster.nodes().iter().try_for_each(|node| wait_verified(node, 13).map(drop))
 }
 
 /// fail2ban bans a machine after a few packets to a closed port.
@@ -133,14 +133,14 @@ fn a_closed_port_raises_no_alarm_and_is_tested_again_once_it_is_open() -> Result
     // The agent keeps its open connections to the API server.
     let firewall = "table inet other { chain input { type filter hook input priority 0; tcp flags syn drop; }; }";
     cluster.underlay().exec(&["nft", firewall])?;
-    wait_for_count(node, "the closed port", 8)?;
+    wait_for_count(node, "the closed port", 12)?;
     let untested =
         canary_status(node)?.results.into_iter().filter(|it| it.state == CheckState::Untested);
     let untested = Vec::from_iter(untested.map(|it| (it.check.path, it.check.protocol)));
     ensure!(untested == [(PodPath::Egress, Transport::Tcp)], "{untested:?}");
     wait_for_output(node, "test", 0, &["2 could not be tested"])?;
     cluster.underlay().exec(&["nft", "delete table inet other"])?;
-    wait_for_count(node, "the open port", 9)
+    wait_for_count(node, "the open port", 13)
 }
 
 #[test]
@@ -153,8 +153,18 @@ fn the_probes_of_the_default_route_do_not_leave_the_host() -> Result {
     let masquerade = "table ip other { chain c { type nat hook postrouting priority 0; oif eth0 masquerade; }; }";
     cluster.node(1).exec(&["nft", masquerade])?;
     cluster.node_mut(1).start()?;
-    wait_verified(cluster.node(1), 3)?;
+    wait_verified(cluster.node(1), 5)?;
     let counter = cluster.underlay().exec(&["nft", "list table ip watch"])?;
     ensure!(counter.contains("packets 0 "), "{counter}");
     Ok(())
+}
+
+#[test]
+fn a_filter_for_reserved_addresses_raises_no_alarm() -> Result {
+    let mut cluster = Cluster::builder().nodes(1).stopped().start()?;
+    let bogons = "table ip other { chain c { type filter hook forward priority 0; \
+                  ip daddr { 192.0.0.0/24, 192.0.2.0/24, 192.88.99.0/24, 198.18.0.0/15, 240.0.0.0/4 } drop; }; }";
+    cluster.node(1).exec(&["nft", bogons])?;
+    cluster.node_mut(1).start()?;
+    wait_verified(cluster.node(1), 5).map(drop)
 }

@@ -1,12 +1,17 @@
 //! Two nodes with real pods on each of the canary's paths.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use serde_json::{Value, json};
+use weft_lab::eintr::retry_on_eintr;
+use weft_lab::netns::Netns;
 use weft_proto::api::canary::{CanaryStatus, CheckState};
 use weft_tests::conditions::CONDITION_TIMEOUT;
+use weft_tests::engines::SiteDns;
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
+use weft_tests::services::{endpoint, service, slice};
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 
 pub(crate) const POD_CIDRS: [&str; 2] = ["10.32.0.0/12", "fd00:10::/48"];
@@ -14,9 +19,14 @@ const SERVICE_IP: &str = "10.96.0.1";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An address of the underlay's host that the nodes reach through their default route.
 const EXTERNAL_IP: &str = "198.51.100.1";
-/// Four checks each within the node, to its peer and from it, two through SNAT, and one each to the Service
-/// and along the default route.
-const CHECK_COUNT: usize = 16;
+/// The time in which status must report the loss of a third of all connections.
+pub(crate) const PARTIAL_LOSS_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const DNS_IP: &str = "10.96.0.10";
+/// Four checks each within the node, to its peer, from it, and from the host. Two each to the host, for offload,
+/// and through SNAT. One each to the Service, to DNS, and along the default route.
+const CHECK_COUNT: usize = 25;
+/// A query for the A record of `a`.
+const DNS_QUERY: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01";
 
 /// A classic BPF program that returns `TC_ACT_SHOT` for TCP over IPv4, and `TC_ACT_UNSPEC` otherwise.
 const DROP_TCP_BYTECODE: &str = "4,48 0 0 23,21 0 1 6,6 0 0 2,6 0 0 4294967295";
@@ -75,8 +85,10 @@ impl HostChange {
 
 pub(crate) struct Testbed {
     _servers: Vec<EchoServer>,
+    /// The only endpoint of the DNS Service, in the pod on node 2.
+    pub dns: SiteDns,
     /// Two pods on node 1, and one on node 2.
-    pods: Vec<Pod>,
+    pub pods: Vec<Pod>,
     pub cluster: Cluster,
 }
 
@@ -89,6 +101,11 @@ impl Testbed {
             "ip daddr {SERVICE_IP} tcp dport 443 dnat to {}:{ECHO_PORT}",
             cluster.plan.gateway
         );
+        let mut dns_service =
+            service("kube-dns", &json!({"clusterIP": DNS_IP, "ports": dns_ports()}));
+        dns_service["metadata"]["namespace"] = "kube-system".into();
+        dns_service["metadata"]["labels"] = json!({"k8s-app": "kube-dns"});
+        cluster.api()?.put(&dns_service)?;
         for number in [1, 2] {
             for hook in ["prerouting", "output"] {
                 let table = format!(
@@ -101,12 +118,43 @@ impl Testbed {
         cluster.underlay().exec(&["ip", "address", "add", EXTERNAL_IP, "dev", "lo"])?;
         cluster.wait_ready()?;
         let pods = cluster.add_pods_on(&[1, 1, 2])?;
-        let hosts = pods.iter().map(Pod::netns).chain([cluster.underlay()]);
+        let hosts =
+            pods.iter().map(Pod::netns).chain([cluster.underlay(), cluster.node(1).netns()]);
         let _servers =
             hosts.map(|netns| EchoServer::start(&netns, "echo")).collect::<Result<_>>()?;
-        let testbed = Self { _servers, pods, cluster };
+        let dns = SiteDns::start_at(&pods[2].netns(), pods[2].address())?;
+        let testbed = Self { _servers, dns, pods, cluster };
+        testbed.list_dns_endpoints(&[testbed.dns.address()])?;
+        testbed.route_dns(&[testbed.dns.address()])?;
         testbed.wait_for_pods()?;
         Ok(testbed)
+    }
+
+    /// Sets the DNS Service's endpoints in the API server.
+    pub(crate) fn list_dns_endpoints(&self, addresses: &[IpAddr]) -> Result {
+        let endpoints = Vec::from_iter(addresses.iter().map(|address| endpoint(*address, "n2")));
+        let mut object = slice("kube-dns", "IPv4", &dns_ports(), &endpoints);
+        object["metadata"]["namespace"] = "kube-system".into();
+        self.cluster.api()?.put(&object).map(drop)
+    }
+
+    /// Programs the DNS Service on both nodes, as kube-proxy does.
+    pub(crate) fn route_dns(&self, addresses: &[IpAddr]) -> Result {
+        let choices = Vec::from_iter(
+            addresses.iter().enumerate().map(|(index, it)| format!("{index} : {it}")),
+        );
+        let (hook, action) = match addresses.len() {
+            0 => ("filter hook forward", "reject".to_owned()),
+            count => (
+                "nat hook prerouting",
+                format!("dnat to numgen random mod {count} map {{ {} }}", choices.join(", ")),
+            ),
+        };
+        let table = format!(
+            "table ip dns; delete table ip dns; table ip dns {{ chain service {{ type {hook} priority -100; \
+             ip daddr {DNS_IP} udp dport 53 {action}; }}; }}"
+        );
+        self.cluster.nodes().iter().try_for_each(|node| node.exec(&["nft", &table]).map(drop))
     }
 
     pub(crate) fn node(&self) -> &Node {
@@ -135,24 +183,34 @@ impl Testbed {
         let [client, local, remote] = [0, 1, 2].map(|index| &self.pods[index]);
         let service = SocketAddr::new(SERVICE_IP.parse()?, 443);
         let external = SocketAddr::new(EXTERNAL_IP.parse()?, ECHO_PORT);
+        let (pod, host, peer) = (client.netns(), self.node().netns(), remote.netns());
+        let dns = SocketAddr::new(DNS_IP.parse()?, 53);
         let mut attempts = vec![
-            ("service", client, service, Transport::Tcp),
-            ("default-route", client, external, Transport::Tcp),
+            ("service", &pod, service, Transport::Tcp),
+            ("dns", &pod, dns, Transport::Udp),
+            ("default-route", &pod, external, Transport::Tcp),
         ];
-        for (path, from, targets) in [
-            ("local", client, addresses(local)?),
-            ("to-node", client, addresses(remote)?),
-            ("from-node", remote, addresses(client)?),
-            ("egress", client, vec![self.cluster.plan.gateway]),
+        // The underlay has no IPv6.
+        let overlay = self.node().status()?.node.overlay.into_iter().filter(IpAddr::is_ipv6);
+        let (both, tcp) = (&[Transport::Tcp, Transport::Udp][..], &[Transport::Tcp][..]);
+        for (path, from, targets, transports) in [
+            ("local", &pod, addresses(local)?, both),
+            ("to-node", &pod, addresses(remote)?, both),
+            ("from-node", &peer, addresses(client)?, both),
+            ("from-host", &host, [addresses(local)?, addresses(remote)?].concat(), tcp),
+            ("to-host", &pod, overlay.chain([self.node().plan.address]).collect(), tcp),
+            ("egress", &pod, vec![self.cluster.plan.gateway], both),
         ] {
             for to in targets.into_iter().map(|to| SocketAddr::new(to, ECHO_PORT)) {
-                attempts.extend([Transport::Tcp, Transport::Udp].map(|it| (path, from, to, it)));
+                attempts.extend(transports.iter().map(|it| (path, from, to, *it)));
             }
         }
-        let attempt = |(path, from, to, transport): (&str, &Pod, SocketAddr, Transport)| {
-            let reply =
-                from.netns().run(|| Connection::open(transport, to, CONNECT_TIMEOUT)?.request())?;
-            Ok(reply.is_err().then(|| format!("{path} {transport:?} {to}")))
+        let attempt = |(path, from, to, transport): (&str, &Netns, SocketAddr, Transport)| {
+            let works = from.run(|| match Connection::open(transport, to, CONNECT_TIMEOUT) {
+                Ok(Connection::Udp(socket)) if to == dns => resolves(&socket),
+                opened => opened.and_then(|mut connection| connection.request()).is_ok(),
+            })?;
+            Ok((!works).then(|| format!("{path} {transport:?} {to}")))
         };
         std::thread::scope(|scope| {
             let threads =
@@ -168,4 +226,16 @@ impl Testbed {
 fn addresses(pod: &Pod) -> Result<Vec<IpAddr>> {
     let text = pod.netns().exec(&["ip", "-brief", "address", "show", "scope", "global"])?;
     Ok(text.split([' ', '/']).filter_map(|word| word.parse().ok()).collect())
+}
+
+fn dns_ports() -> Value {
+    json!([{"name": "dns", "protocol": "UDP", "port": 53}])
+}
+
+/// Returns true if a query gets any response but SERVFAIL.
+fn resolves(socket: &UdpSocket) -> bool {
+    let mut response = [0; 512];
+    let received =
+        socket.send(DNS_QUERY).and_then(|_| retry_on_eintr(|| socket.recv(&mut response)));
+    received.is_ok() && response[3] & 0x0f != 2
 }

@@ -58,7 +58,7 @@ fn services_and_coredns_recover_from_a_power_cut() -> Result {
 }
 
 /// Puts one CoreDNS pod on n2, and one on n3.
-fn place_coredns(cluster: &KubeCluster) -> Result {
+pub(super) fn place_coredns(cluster: &KubeCluster) -> Result {
     const HOSTNAME: &str = "kubernetes.io/hostname";
     let on_workers = json!({"key": HOSTNAME, "operator": "NotIn", "values": ["n1"]});
     let apart =
@@ -87,7 +87,7 @@ fn connect(to: SocketAddr) -> bool {
     TcpStream::connect_timeout(&to, ATTEMPT_TIMEOUT).is_ok()
 }
 
-fn query(to: SocketAddr) -> bool {
+pub(super) fn query(to: SocketAddr) -> bool {
     let exchange = || {
         let (socket, mut response) = (UdpSocket::bind("0.0.0.0:0")?, [0; 512]);
         socket.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use weft_proto::Family;
 use weft_proto::api::EncryptionStatus;
 use weft_proto::api::canary::{
-    CanaryCheck, CanaryResult, CanaryStatus, CheckState, PodPath, Transport,
+    Attempts, CanaryCheck, CanaryResult, CanaryStatus, CheckState, PodPath, Transport,
 };
 use weft_proto::api::flows::{Flow, Flows};
 use weft_proto::api::load_balancer::{BgpSessionStatus, LoadBalancerStatus, PoolStatus};
@@ -73,7 +73,9 @@ fn render_all_metrics() -> String {
         family: Family::V4,
         protocol: Transport::Tcp,
     };
-    let results = vec![CanaryResult { check, state: CheckState::Verified, location: None }];
+    let attempts = Some(Attempts { sent: 2, lost: 0, rtt_us: Some(100) });
+    let results =
+        vec![CanaryResult { check, state: CheckState::Verified, location: None, attempts }];
     status.canary = Some(CanaryStatus { results, ..CanaryStatus::default() });
     status.table_repairs.insert("weft-services".into(), 1);
     let pool = PoolStatus {

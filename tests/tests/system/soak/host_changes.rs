@@ -9,12 +9,15 @@ use weft_tests::conditions::{find_condition, wait_healthy};
 use weft_tests::seeded_rng::SeededRng;
 use weft_tests::{Result, wait_until};
 
-use crate::canary::testbed::{HostChange, POD_CIDRS, Testbed};
+use crate::canary::testbed::{HostChange, PARTIAL_LOSS_TIMEOUT, POD_CIDRS, Testbed};
 
 /// The time in which status must report any outage.
 pub(super) const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A harmless change is left in place for as long as the canary needs to confirm a failure.
 pub(super) const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
+
+/// How often the pods try each path before a rule with random loss counts as harmless.
+const PARTIAL_LOSS_SAMPLES: usize = 20;
 
 fn pick<'a>(rng: &mut SeededRng, choices: &[&'a str]) -> &'a str {
     choices[rng.below(choices.len())]
@@ -140,6 +143,25 @@ fn other_change(rng: &mut SeededRng) -> HostChange {
     }
 }
 
+/// Returns a rule between the host and its pods, or for DNS. With `is_partial`, it drops a third of the packets.
+fn workload_change(rng: &mut SeededRng, is_partial: bool) -> HostChange {
+    let (hook, interface) = [
+        ("input", "iifname \"weft*\""),
+        ("input", "iifname \"weft*\" iifname != weft-vx"),
+        ("output", "oifname \"weft*\""),
+        ("output", "oifname weft-vx"),
+        ("forward", "iifname \"weft*\""),
+        ("forward", "oifname eth0"),
+    ][rng.below(6)];
+    let packets =
+        pick(rng, &["", "ct state new", "meta l4proto tcp", "th dport 53", "udp sport 53"]);
+    let verdict =
+        if is_partial { "numgen random mod 3 0 drop" } else { pick(rng, &["drop", "reject"]) };
+    HostChange::nftables(&format!(
+        "filter hook {hook} priority 10; {interface} {packets} {verdict}"
+    ))
+}
+
 /// Without `has_all_kinds`, only changes that every supported kernel accepts and announces are generated.
 pub(super) fn generate(rng: &mut SeededRng, has_all_kinds: bool) -> HostChange {
     match rng.below(if has_all_kinds { 8 } else { 6 }) {
@@ -172,10 +194,41 @@ fn observe(testbed: &Testbed, change: &HostChange) -> Result<String> {
     Ok(outcome.unwrap_or_else(|| "harmless".to_owned()))
 }
 
+/// Applies a change that loses some packets, and returns how it ended.
+fn observe_partial_loss(testbed: &Testbed, change: &HostChange) -> Result<String> {
+    testbed.shell(&change.apply)?;
+    let (start, mut broken) = (Instant::now(), Vec::new());
+    for _ in 0..PARTIAL_LOSS_SAMPLES {
+        if broken.is_empty() {
+            broken = testbed.broken_paths()?;
+        }
+    }
+    if broken.is_empty() {
+        return Ok("harmless".to_owned());
+    }
+    let mut outcome = String::new();
+    wait_until("status to report the loss", PARTIAL_LOSS_TIMEOUT, || {
+        let status = testbed.node().status()?;
+        let found = find_condition(&status, &Reason::PodPathFailing);
+        let found =
+            found.with_context(|| format!("a false all-clear: {broken:?}, {:?}", status.canary))?;
+        outcome = format!("after {:.1?}: {}", start.elapsed(), found.message);
+        Ok(true)
+    })?;
+    Ok(outcome)
+}
+
 pub(super) fn run(seed: u64, steps: usize, has_all_kinds: bool) -> Result {
     let (mut rng, testbed) = (SeededRng::seeded(seed), Testbed::start()?);
     for number in 1..=steps {
-        let change = generate(&mut rng, has_all_kinds);
+        // Partial loss takes a minute to find, so only long runs have it.
+        let is_partial = has_all_kinds && rng.below(5) == 0;
+        let change = if is_partial || rng.below(4) == 0 {
+            workload_change(&mut rng, is_partial)
+        } else {
+            generate(&mut rng, has_all_kinds)
+        };
+        let observe = if is_partial { observe_partial_loss } else { observe };
         let step = || {
             // An older agent, on which this test must fail for the right reason, has no canary.
             if testbed.node().status()?.canary.is_some() {

@@ -1,0 +1,168 @@
+//! Status agrees with a real pod about the real CoreDNS.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use weft_proto::api::Reason;
+use weft_proto::api::canary::{CheckState, PodPath};
+use weft_tests::conditions::find_condition;
+use weft_tests::kubernetes::kubectl::text;
+use weft_tests::kubernetes::pods::{self, PodNetns};
+use weft_tests::kubernetes::report::Report;
+use weft_tests::kubernetes::weft::{self, Manifest, NodeAgent};
+use weft_tests::kubernetes::{Family, KubeCluster};
+use weft_tests::{Result, wait_until};
+
+use super::CLUSTER_TIMEOUT;
+use super::dead_node::query;
+use super::service_proxy::wait_for_rollout;
+use crate::canary::testbed::PARTIAL_LOSS_TIMEOUT;
+
+const DEPLOYMENT: &str = "deployment/coredns";
+
+struct Testbed {
+    /// A pod on n1.
+    client: PodNetns,
+    server: SocketAddr,
+    cluster: KubeCluster,
+}
+
+impl Testbed {
+    fn start() -> Result<Self> {
+        let subnet = Some("10.244.0.0/16");
+        let cluster = KubeCluster::start_with_kubeadm(2, &[weft::image()?], &[Family::V4], subnet)?;
+        Manifest::load(cluster.kubectl())?.apply(cluster.kubectl())?;
+        cluster.wait_ready(CLUSTER_TIMEOUT)?;
+        let spec = pods::spec(&pods::server());
+        cluster.kubectl().apply(&[pods::workload("DaemonSet", "web", None, &spec)])?;
+        let web_pods = pods::wait_running(&cluster, "app=web", 2, CLUSTER_TIMEOUT)?;
+        let pod = web_pods.iter().find(|pod| pod.node == "n1").context("no pod on n1")?;
+        let client = PodNetns::attach(&cluster, pod)?;
+        let service = cluster.kubectl().get(&["-n", "kube-system", "service", "kube-dns"])?;
+        let server = SocketAddr::new(text(&service, "/spec/clusterIP").parse()?, 53);
+        wait_for_rollout(&cluster, DEPLOYMENT)?;
+        Ok(Self { client, server, cluster })
+    }
+
+    fn kubectl(&self, arguments: &[&str]) -> Result {
+        self.cluster.kubectl().run(&[&["-n", "kube-system"], arguments].concat()).map(drop)
+    }
+
+    fn resolves(&self) -> Result<bool> {
+        self.client.run(|| query(self.server))
+    }
+
+    /// Waits until n1's check has this state, and the pod resolves names.
+    fn wait_for_working(&self, state: CheckState) -> Result {
+        wait_until(&format!("the state {state:?}"), PARTIAL_LOSS_TIMEOUT, || {
+            let status = NodeAgent(self.cluster.node(1)).status()?;
+            let results = &status.canary.as_ref().context("no canary")?.results;
+            ensure!(
+                results.iter().any(|it| (it.check.path, it.state) == (PodPath::Dns, state)),
+                "{results:?}"
+            );
+            Ok(find_condition(&status, &Reason::PodPathFailing).is_none() && self.resolves()?)
+        })
+        .map(drop)
+    }
+
+    /// Waits until n1 names the cause, and a query of the pod fails.
+    fn wait_for_failure(&self, cause: &str) -> Result<String> {
+        let elapsed = wait_until(cause, PARTIAL_LOSS_TIMEOUT, || {
+            let status = NodeAgent(self.cluster.node(1)).status()?;
+            let found = find_condition(&status, &Reason::PodPathFailing);
+            ensure!(found.as_ref().is_some_and(|it| it.message.contains(cause)), "{found:?}");
+            Ok(!self.resolves()?)
+        })?;
+        Ok(format!("named after {elapsed:.0?}"))
+    }
+
+    fn scale_to_zero(&self) -> Result<String> {
+        self.kubectl(&["scale", DEPLOYMENT, "--replicas=0"])?;
+        let result = self.wait_for_failure("kube-dns has no ready endpoint");
+        self.kubectl(&["scale", DEPLOYMENT, "--replicas=2"])?;
+        wait_for_rollout(&self.cluster, DEPLOYMENT)?;
+        self.wait_for_working(CheckState::Verified)?;
+        result
+    }
+
+    /// Replaces both pods with ones that have no probes, so that a frozen one stays an endpoint.
+    fn restart_without_probes(&self) -> Result<String> {
+        let container = json!({"name": "coredns", "livenessProbe": null, "readinessProbe": null});
+        let patch = json!({"spec": {"template": {"spec": {"containers": [container]}}}});
+        self.kubectl(&["patch", DEPLOYMENT, "-p", &patch.to_string()])?;
+        let mut alarm = None;
+        wait_until("the new pods", CLUSTER_TIMEOUT, || {
+            for node in [1, 2].map(|number| self.cluster.node(number)) {
+                alarm = alarm
+                    .take()
+                    .or(find_condition(&NodeAgent(node).status()?, &Reason::PodPathFailing));
+            }
+            let pods = self.list_dns_pods()?;
+            let is_new = |pod: &Value| pod.pointer("/spec/containers/0/readinessProbe").is_none();
+            Ok(pods.len() == 2
+                && pods.iter().all(|pod| is_new(pod) && text(pod, "/status/phase") == "Running"))
+        })?;
+        ensure!(alarm.is_none(), "{alarm:?}");
+        self.wait_for_working(CheckState::Verified)?;
+        Ok("no alarm".to_owned())
+    }
+
+    fn list_dns_pods(&self) -> Result<Vec<Value>> {
+        self.cluster.kubectl().items(&["-n", "kube-system", "pods", "-l", "k8s-app=kube-dns"])
+    }
+
+    fn freeze_one_replica(&self) -> Result<String> {
+        let pod = self.list_dns_pods()?.remove(0);
+        let node = self.cluster.node(if text(&pod, "/spec/nodeName") == "n1" { 1 } else { 2 });
+        let container = text(&pod, "/status/containerStatuses/0/containerID")
+            .trim_start_matches("containerd://");
+        let signal = |name| {
+            node.exec(&["ctr", "--namespace=k8s.io", "task", "kill", "--signal", name, container])
+        };
+        signal("SIGSTOP")?;
+        let result =
+            self.wait_for_failure(&format!("the DNS pod at {}", text(&pod, "/status/podIP")));
+        signal("SIGCONT")?;
+        self.wait_for_working(CheckState::Verified)?;
+        result
+    }
+
+    fn apply_policy(&self, ingress: &Value) -> Result {
+        let policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": {"namespace": "kube-system", "name": "default-deny"},
+            "spec": {"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress},
+        });
+        self.cluster.kubectl().apply(&[policy]).map(drop)
+    }
+
+    fn deny_by_default(&self) -> Result<String> {
+        self.apply_policy(&json!([]))?;
+        let result = self.wait_for_failure("kube-system/default-deny")?;
+        let ports = json!([{"protocol": "UDP", "port": 53}]);
+        self.apply_policy(&json!([{"from": [{"namespaceSelector": {}}], "ports": ports}]))?;
+        self.wait_for_working(CheckState::Untested)?;
+        self.apply_policy(&json!([{"ports": ports}]))?;
+        self.wait_for_working(CheckState::Verified)?;
+        Ok(result)
+    }
+}
+
+#[test]
+#[ignore = "needs Kubernetes: make e2e"]
+fn status_names_the_failures_of_coredns() -> Result {
+    let mut report = Report::new("The canary and CoreDNS");
+    let testbed = report.required_step("a cluster with kube-proxy", || {
+        let testbed = Testbed::start()?;
+        testbed.wait_for_working(CheckState::Verified)?;
+        let components = testbed.cluster.describe_versions()?;
+        Ok((testbed, components))
+    })?;
+    report.step("scaled to zero", || testbed.scale_to_zero());
+    report.step("a rolling restart", || testbed.restart_without_probes());
+    report.step("one of two replicas frozen", || testbed.freeze_one_replica());
+    report.step("a default-deny policy", || testbed.deny_by_default());
+    report.finish()
+}
