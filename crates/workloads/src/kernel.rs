@@ -166,7 +166,8 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
         query.not_iif_group(POD_GROUP).verdict(NF_ACCEPT, None)
     });
     let requests = cidrs().map(|it| rule().source(it).goto(INTERNAL.requests));
-    let replies = cidrs().map(|it| rule().destination(it).goto(INTERNAL.replies));
+    let replies =
+        cidrs().map(|it| load_client_of_reply(rule(), family).is_within(it).goto(INTERNAL.replies));
     let mut chains = vec![
         ChainSpec::at(
             Stage::FlowsPostrouting,
@@ -196,6 +197,12 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
     chains
 }
 
+/// Loads the client into [`REG`]. A reply through a virtual IP's owner has the owner's overlay address as its
+/// destination while it is routed.
+fn load_client_of_reply(rule: Rule, family: Family) -> Rule {
+    rule.load_original_saddr(family, REG)
+}
+
 /// Returns the register of the port in a key. The addresses and the protocol precede it.
 fn port_register(family: Family) -> u32 {
     REG + 2 * (family.address_len() as u32 / 4) + 1
@@ -222,7 +229,10 @@ fn update_chain(family: Family, sets: &Sets, is_from_client: bool) -> ChainSpec 
         [sets, &OVERFLOW].map(|it| if is_from_client { it.requests } else { it.replies });
     let port = port_register(family);
     let load_key = |rule: Rule| {
-        let rule = rule.load_address(is_from_client, family, REG);
+        let rule = match is_from_client {
+            true => rule.load_address(true, family, REG),
+            false => load_client_of_reply(rule, family),
+        };
         let rule =
             if *sets == OVERFLOW { rule.mask(REG, &vec![0; family.address_len()]) } else { rule };
         load_server(rule, family, is_from_client)
