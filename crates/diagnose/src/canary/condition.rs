@@ -34,7 +34,14 @@ pub(crate) fn condition(status: &CanaryStatus) -> Option<Condition> {
         let exemption = |CanaryResult { check, .. }: &CanaryResult| {
             if works(check.path) { check.to_string() } else { check.path.as_str().to_owned() }
         };
-        let exemptions = Vec::from_iter(BTreeSet::from_iter(failing().map(exemption)));
+        // The exemption of the tunnel covers the host's connections through it.
+        let is_covered = |CanaryResult { check, .. }: &CanaryResult| {
+            check.path == PodPath::FromHost
+                && failing()
+                    .any(|it| it.check == CanaryCheck { path: PodPath::ToNode, ..check.clone() })
+        };
+        let uncovered = failing().filter(|result| !is_covered(result));
+        let exemptions = Vec::from_iter(BTreeSet::from_iter(uncovered.map(exemption)));
         hint = format!("{hint}. If this is intended, add {} to CANARY_SKIP", exemptions.join(","));
     }
     let subjects = BTreeSet::from_iter(failing().map(|result| result.check.path.as_str()));

@@ -20,7 +20,7 @@ pub(super) struct ExpectedChecks {
 }
 
 impl ExpectedChecks {
-    /// Reads the file. An exemption makes the node forget a check, so it can be removed again afterward.
+    /// Reads the file. An exemption makes the node forget a check, so the operator can remove the exemption later.
     pub(super) fn open(config: &Config) -> Self {
         let path = config.state_dir.join(FILE);
         let consequence = "a default route or a DNS Service that is already gone is not reported";

@@ -50,8 +50,8 @@ pub(super) trait HostRules {
     fn routing_rule(&mut self, event: &Event, is_routed: bool) -> Option<String>;
     /// Returns true if the host has a route to this address.
     fn has_route(&mut self, address: IpAddr) -> bool;
-    /// Returns true if the host has this address on this interface.
-    fn has_address(&mut self, device: &str, address: IpAddr) -> bool;
+    /// Returns true if this interface has one of the node's underlay addresses.
+    fn is_uplink(&mut self, device: &str) -> bool;
 }
 
 /// Which of a probe's frames a capture has seen on the uplink.
@@ -203,7 +203,7 @@ impl Explainer<'_> {
         if let Some((rule, device)) = routing.as_ref().zip(device)
             && subject == VXLAN_SUBJECT
             && device != WIREGUARD
-            && !self.rules.has_address(device, headers.addresses?.0)
+            && !self.rules.is_uplink(device)
         {
             let peer = headers.addresses?.1;
             return Some(Finding::new(

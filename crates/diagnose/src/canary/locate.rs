@@ -29,7 +29,13 @@ const MAX_TRACED_PACKETS: usize = 16;
 const VXLAN_HEADERS_LEN: u32 = 30;
 
 /// Waits for the packets with this token, and explains what happens to them on this node.
-pub(super) async fn trace(taps: &Taps, config: &Config, probe: Probe, token: u32) -> Finding {
+pub(super) async fn trace(
+    taps: &Taps,
+    config: &Config,
+    underlay: Vec<IpAddr>,
+    probe: Probe,
+    token: u32,
+) -> Finding {
     let (name, vxlan_port) = (config.node_name.clone(), config.vxlan_port);
     let is_service = config.kubernetes.service_address() == Some(probe.to)
         || matches!(probe.method, Method::Query(_));
@@ -40,7 +46,7 @@ pub(super) async fn trace(taps: &Taps, config: &Config, probe: Probe, token: u32
         let (_, packets) =
             nftrace::collect(&routing, || match_token(probe, token, vxlan_port), limits, || true)?;
         let wire = capture.flatten().map(|capture| capture.finish(&mut routing));
-        let rules = &mut KernelRules { routing, protocol: probe.protocol_number() };
+        let rules = &mut KernelRules { routing, protocol: probe.protocol_number(), underlay };
         Ok(Explainer { node: &name, probe, is_service, vxlan_port, wire, rules }.explain(&packets))
     };
     let (sender, receiver) = oneshot::channel();
@@ -73,6 +79,7 @@ fn match_token(probe: Probe, token: u32, vxlan_port: u16) -> Vec<Rule> {
 struct KernelRules {
     routing: Routing,
     protocol: u8,
+    underlay: Vec<IpAddr>,
 }
 
 impl HostRules for KernelRules {
@@ -103,7 +110,7 @@ impl HostRules for KernelRules {
         has_route_to(address)
     }
 
-    fn has_address(&mut self, device: &str, address: IpAddr) -> bool {
-        interface_addresses(device).contains(&address)
+    fn is_uplink(&mut self, device: &str) -> bool {
+        interface_addresses(device).iter().any(|address| self.underlay.contains(address))
     }
 }

@@ -106,6 +106,7 @@ impl LossWindow {
         }
         let since = *self.suspect_since.get_or_insert(now);
         let is_lasting = now >= since + MIN_LOSS_DURATION
+            && self.rounds.front().as_ref().is_some_and(has_loss)
             && self.rounds.iter().filter(has_loss).count() >= WINDOW_ROUNDS / 2;
         let (sent, lost) = (self.flows().count(), self.flows().filter(|it| it.is_lost()).count());
         let is_frequent = sent >= MIN_FLOWS && lost * 100 >= sent * MIN_LOSS_PERCENT;
@@ -202,7 +203,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let rare = |_| flow(rng.random_ratio(1, 100), 1, 1);
         assert_eq!(run(&mut LossWindow::default(), 86_400, rare), None);
-        let brief = |second| flow(second < 15 && rng.random(), 1, 1);
+        let brief = |second| flow(second < 28 && rng.random(), 1, 1);
         assert_eq!(run(&mut LossWindow::default(), 600, brief), None);
     }
 

@@ -157,14 +157,14 @@ impl Canary {
             consensus,
             ipam: ipam.clone(),
             endpoint,
+            dataplane,
             taps: Taps::default(),
             permits,
             listen_permits: Arc::new(Semaphore::new(MAX_LISTEN_REQUESTS)),
             virtual_ips: virtual_ips.paths.subscribe(),
         });
         prober::serve(&prober.mesh, Arc::downgrade(&prober));
-        let rounds =
-            Rounds { prober, dataplane, monitor, kube, api_check: Mutex::default(), dns, expected };
+        let rounds = Rounds { prober, monitor, kube, api_check: Mutex::default(), dns, expected };
         let canary = Self::new(Some(rounds), "starting");
         tasks.add(canary.clone().run(ipam));
         canary
@@ -215,10 +215,17 @@ impl Canary {
         let mesh = &rounds.prober.mesh;
         ipam.wait_admitted().await;
         // A probe that passes the previous run's rules would open the rollout gate for a wrong setting.
-        if rounds.dataplane.watch_settings_applied().wait_for(|applied| *applied).await.is_err() {
+        if rounds
+            .prober
+            .dataplane
+            .watch_settings_applied()
+            .wait_for(|applied| *applied)
+            .await
+            .is_err()
+        {
             return;
         }
-        let (mut host_changes, mut views) = (rounds.dataplane.watch_host(), mesh.watch());
+        let (mut host_changes, mut views) = (rounds.prober.dataplane.watch_host(), mesh.watch());
         let (mut verdicts, mut backoff) = (Verdicts::default(), INITIAL_INTERVAL);
         let (mut peers, mut last_fragmentation) = (RecentPeers::default(), None);
         let mut virtual_ips = rounds.prober.virtual_ips.clone();
@@ -233,10 +240,13 @@ impl Canary {
                 idle_status(reason)
             });
             rounds.expected.record(&status.results).await;
-            *lock(&self.status) = status;
             let found = rounds.find_fragmentation(&peers);
             let is_failing = verdicts.has_losses() || found != last_fragmentation;
             *lock(&self.fragmentation) = found.clone().filter(|_| last_fragmentation.is_some());
+            // The results could open the rollout gate before the next round confirms the fragmentation.
+            if found.is_none() || last_fragmentation.is_some() {
+                *lock(&self.status) = status;
+            }
             last_fragmentation = found;
             let have_peers_changed = peers.forget_settled(&verdicts);
             if have_peers_changed {

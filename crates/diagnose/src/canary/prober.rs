@@ -11,8 +11,8 @@ use tokio::sync::{Semaphore, watch};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
 use weft_config::Config;
-use weft_dataplane::canary_client;
 use weft_dataplane::virtual_ip_probes::VirtualIpPath;
+use weft_dataplane::{DataplaneHandle, canary_client};
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_overlay::query::{read_json, require_key};
@@ -89,6 +89,7 @@ pub(super) struct Prober {
     pub consensus: ConsensusHandle,
     pub ipam: Arc<IpamService>,
     pub endpoint: Arc<Endpoint>,
+    pub dataplane: DataplaneHandle,
     pub taps: Taps,
     pub permits: Semaphore,
     pub listen_permits: Arc<Semaphore>,
@@ -222,8 +223,12 @@ impl Prober {
     ) -> Option<Finding> {
         let remote =
             async { self.call::<Option<Finding>>(peer?, &Request::Trace(probe, token)).await };
-        let traces =
-            async { tokio::join!(locate::trace(&self.taps, &self.config, probe, token), remote) };
+        let traces = async {
+            tokio::join!(
+                locate::trace(&self.taps, &self.config, self.dataplane.underlay(), probe, token),
+                remote
+            )
+        };
         let (local, remote) = tokio::select! {
             findings = traces => findings,
             () = resend_until_answered(wiring, probe, token), if is_sender => return None,

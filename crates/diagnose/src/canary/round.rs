@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use futures_util::future::join_all;
-use weft_dataplane::{DataplaneHandle, canary_client, sink_address};
+use weft_dataplane::{canary_client, sink_address};
 use weft_host::rate_limit::TokenBucket;
 use weft_kube::Kube;
 use weft_kube::services::nat::DNS_PORT;
@@ -38,7 +38,6 @@ pub(super) struct ApiCheck {
 
 pub(super) struct Rounds {
     pub prober: Arc<Prober>,
-    pub dataplane: DataplaneHandle,
     pub monitor: Arc<OverlayMonitor>,
     pub kube: Option<Kube>,
     pub api_check: Mutex<ApiCheck>,
@@ -75,7 +74,8 @@ impl Rounds {
             tokio::join!(self.find_peers(candidates, recent), self.dns.refresh_if_due());
         let is_member = |peer: &Peer| self.prober.is_plausible(peer.record.node, &peer.canary);
         let peers = recent.select(responding, is_member, verdicts, asked_at);
-        let (overlay, underlay) = (self.prober.ipam.own_addresses(), self.dataplane.underlay());
+        let (overlay, underlay) =
+            (self.prober.ipam.own_addresses(), self.prober.dataplane.underlay());
         // Pods know their node by its underlay address.
         let host_address =
             |family| underlay.iter().chain(&overlay).copied().find(|it| Family::of(*it) == family);
@@ -141,10 +141,11 @@ impl Rounds {
         if self.is_exempt(PodPath::Offload, Family::of(to)) {
             return None;
         }
-        let mtu = record.common_mtu(self.dataplane.mtu());
-        let largest_whole = fragmentation::measure(from, to, &self.dataplane.underlay(), mtu)?;
+        let mtu = record.common_mtu(self.prober.dataplane.mtu());
+        let largest_whole =
+            fragmentation::measure(from, to, &self.prober.dataplane.underlay(), mtu)?;
         let is_reported =
-            self.dataplane.conditions().iter().any(|it| it.reason == Reason::MtuTooLarge);
+            self.prober.dataplane.conditions().iter().any(|it| it.reason == Reason::MtuTooLarge);
         (!is_reported).then(|| Fragmentation { peer: record.name.clone(), mtu, largest_whole })
     }
 
@@ -155,7 +156,7 @@ impl Rounds {
 
     /// Returns the API server's endpoints, except those on this node.
     fn remote_api_servers(&self) -> Vec<SocketAddr> {
-        let own = self.dataplane.addresses();
+        let own = self.prober.dataplane.addresses();
         let endpoints = self.kube.iter().flat_map(Kube::fallback_endpoints);
         endpoints.filter(|endpoint| !own.contains(&endpoint.ip())).collect()
     }

@@ -155,7 +155,10 @@ fn both_nodes_name_the_one_that_drops_incoming_connections() -> Result {
     let (node, rule) = (testbed.node(), "on n1, rule 2 of chain inet other wall");
     wait_for_failure(node, &["fail from pods on n2.", rule, "ct state new drop)"])?;
     wait_for_output(node, "test", 1, &["n2: new pod connections fail to pods on n1", rule])?;
-    wait_for_failure(testbed.cluster.node(2), &["fail to pods on n1.", rule])?;
+    wait_for_failure(
+        testbed.cluster.node(2),
+        &["fail to pods on n1,", rule, "add to-node to CANARY_SKIP"],
+    )?;
     let metrics = node.request("GET", "/metrics", b"")?.text().clone();
     for (path, value) in [("from-node", 0), ("to-node", 1)] {
         let sample = format!(
