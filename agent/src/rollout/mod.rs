@@ -63,7 +63,7 @@ impl Record {
         });
         let was_in_use = |switch: &Switch, value: u64| match &self.in_use {
             Some(names) => names.contains(switch.name),
-            None => value != hash_value(switch.off),
+            None => value != hash_value(switch.explicit_default),
         };
         let has_vanished = |switch: &&Switch| {
             let previous =
@@ -80,7 +80,9 @@ struct Gate {
     record: Record,
     /// The names of the settings that differ from the previous record.
     changed: BTreeSet<String>,
-    /// The checks that have not passed since that change.
+    /// The checks that passed before that change.
+    required: BTreeSet<String>,
+    /// Those of them that have not passed since, or that have failed again while the gate was closed.
     awaited: BTreeSet<String>,
     /// The variables that have vanished, each with the value that turns its feature off. Only a restart clears them.
     vanished: BTreeMap<&'static str, &'static str>,
@@ -100,7 +102,7 @@ impl Gate {
     ) -> Self {
         let vanished =
             previous.list_vanished(&settings, now_ms).into_iter().filter(|it| !is_intended(it));
-        let vanished = vanished.map(|switch| (switch.name, switch.off)).collect();
+        let vanished = vanished.map(|switch| (switch.name, switch.explicit_default)).collect();
         let names = settings.keys().chain(previous.settings.keys());
         let differs = |name: &&String| settings.get(*name) != previous.settings.get(*name);
         let changed = BTreeSet::from_iter(names.filter(differs).cloned());
@@ -117,6 +119,7 @@ impl Gate {
             },
             vanished,
             changed,
+            required: awaited.clone(),
             awaited,
             last_failure: Duration::ZERO,
             last_passed: BTreeMap::new(),
@@ -126,6 +129,11 @@ impl Gate {
     /// Returns the record to store, unless the gate is still closed.
     fn update(&mut self, checks: &Checks, uptime: Duration) -> Option<&Record> {
         let passes = |name: &String| checks.get(name) == Some(&true);
+        if !self.awaited.is_empty() {
+            // A check may pass at first, as the MTU's does until a peer has been probed.
+            let failing = self.required.iter().filter(|name| checks.get(*name) == Some(&false));
+            self.awaited.extend(failing.cloned());
+        }
         self.awaited.retain(|name| !passes(name));
         if self.awaited.iter().any(|name| checks.contains_key(name)) {
             self.last_failure = uptime;
@@ -209,7 +217,11 @@ impl RolloutGate {
         let stored: Record =
             files::read_json_or_none(&path, "this start is not compared with the previous one")
                 .unwrap_or_default();
-        let previous = if config.rollout_gate { stored.clone() } else { Record::default() };
+        let mut previous = stored.clone();
+        if !config.rollout_gate {
+            // The settings remain, so that a rollback to them is recognized.
+            (previous.passing, previous.in_use) = (BTreeSet::new(), Some(BTreeSet::new()));
+        }
         // An empty value counts as the default, but someone has written it.
         let is_intended =
             |it: &Switch| (it.is_superseded)(&config) || std::env::var_os(it.name).is_some();
@@ -350,14 +362,24 @@ mod tests {
             "shop",
             "on",
         ];
-        for (Switch { name, off, .. }, value) in SWITCHES.iter().zip(values) {
+        for (Switch { name, explicit_default, .. }, value) in SWITCHES.iter().zip(values) {
             let record = restart(&Record::default(), &[(name, value)], 0).unwrap();
             assert_eq!(restart(&record, &[("MTU", "1400")], 1), Err(vec![*name]));
-            let turned_off = restart(&record, &[(name, off)], 1).unwrap();
+            let turned_off = restart(&record, &[(name, explicit_default)], 1).unwrap();
             assert!(restart(&turned_off, &[], 2).is_ok(), "{name}");
             let unused = Record { in_use: Some(BTreeSet::new()), ..record };
             assert!(restart(&unused, &[], 1).is_ok(), "{name}");
         }
+    }
+
+    #[test]
+    fn a_check_that_fails_while_the_gate_is_closed_is_awaited_again() {
+        let mut first = start(&Record::default(), 1);
+        let record = update(&mut first, 1, &[("mtu", true), ("tunnel", true)]).unwrap();
+        let gate = &mut start(&record, 2);
+        assert!(update(gate, 1, &[("mtu", true)]).is_none());
+        assert!(update(gate, 2, &[("mtu", false), ("tunnel", true)]).is_none());
+        assert!(update(gate, 3, &[("mtu", true), ("tunnel", true)]).is_some());
     }
 
     #[test]
@@ -366,7 +388,6 @@ mod tests {
         for (before, after) in [
             (&[range][..], ("LOAD_BALANCER", "off")),
             (&[range, ("LOAD_BALANCER", "on")], range),
-            (&[("POLICY_AUDIT", "shop")], ("FLOW_HISTORY", "off")),
             (&[("FLOW_HISTORY", "on")], ("POLICY_AUDIT", "shop")),
         ] {
             let record = restart(&Record::default(), before, 0).unwrap();

@@ -7,8 +7,8 @@ use weft_proto::settings::EncryptionMode;
 /// A variable that holds the rollout if it vanishes while its feature is in use.
 pub(super) struct Switch {
     pub name: &'static str,
-    /// The value that turns the feature off on purpose.
-    pub off: &'static str,
+    /// The value with which an operator returns to the default on purpose.
+    pub explicit_default: &'static str,
     /// Whether the running agent needs the variable.
     pub is_in_use: fn(&Config, &Status) -> bool,
     /// Whether the remaining settings keep the feature on, or turn it off on purpose.
@@ -18,10 +18,10 @@ pub(super) struct Switch {
 impl Switch {
     const fn new(
         name: &'static str,
-        off: &'static str,
+        explicit_default: &'static str,
         is_in_use: fn(&Config, &Status) -> bool,
     ) -> Self {
-        Self { name, off, is_in_use, is_superseded: |_| false }
+        Self { name, explicit_default, is_in_use, is_superseded: |_| false }
     }
 
     const fn unless(self, is_superseded: fn(&Config) -> bool) -> Self {
@@ -47,8 +47,7 @@ pub(super) const SWITCHES: [Switch; 11] = [
     Switch::new("NO_MASQUERADE_CIDRS", "off", |it, _| !it.no_masquerade_cidrs.is_empty()),
     Switch::new("MASQUERADE_PORTS", "random", |it, _| it.masquerade_keeps_ports),
     Switch::new("EXPECT_NPC", "1", |it, status| !it.expect_npc && status.kubernetes.is_some()),
-    Switch::new("POLICY_AUDIT", "off", |it, _| !it.policy_audit.is_empty())
-        .unless(|it| !it.flow_history && is_given(it, "FLOW_HISTORY")),
+    Switch::new("POLICY_AUDIT", "off", |it, _| !it.policy_audit.is_empty()),
     Switch::new("FLOW_HISTORY", "off", |it, _| it.flow_history).unless(|it| it.flow_history),
 ];
 
