@@ -250,10 +250,10 @@ impl Driver {
         }
         forward_chains::apply(&mut self.sockets.nft, &edits)?;
         let what = "update accept rules in iptables' FORWARD chain";
-        // Each new Docker network needs edits, although nothing has removed or overridden weft's rules.
-        let inserts_accepts =
-            edits.iter().any(|edit| matches!(edit, forward_chains::Edit::Insert(..)));
-        if previous == self.diagnostics.forward_rules && !inserts_accepts {
+        // A new Docker network or a restart of dockerd needs edits, although nothing has removed or
+        // overridden weft's rules.
+        let lacked_accepts = forward_chains::lacks_accepts(&found.forward);
+        if previous == self.diagnostics.forward_rules && !lacked_accepts {
             tracing::debug!(change = what, "other rules in iptables have changed");
         } else {
             self.record_repair(edits.len(), what);

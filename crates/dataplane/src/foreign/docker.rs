@@ -145,3 +145,8 @@ impl Bridges {
 pub(super) fn lists_bridges(chain: &str) -> bool {
     chain.starts_with("DOCKER-") && chain != USER_CHAIN
 }
+
+/// Returns whether a rule passes packets to the administrator's chain.
+pub(super) fn jumps_to_user_chain(rule: &ParsedRule) -> bool {
+    matches!(&rule.verdict, Some(Verdict::Jump(chain)) if chain == USER_CHAIN)
+}

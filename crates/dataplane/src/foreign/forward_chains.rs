@@ -4,7 +4,8 @@
 //! Docker's `ip filter FORWARD` with policy drop, and firewalld's chain that ends in a reject. In
 //! iptables' FORWARD chain, weft maintains its accept rules, like any program that uses iptables.
 //! Other chains are only reported. The accept rules cannot override network policy, which is
-//! enforced in weft's own table on the same hook, and they leave out Docker's bridges.
+//! enforced in weft's own table on the same hook. They leave out Docker's bridges, and they follow
+//! the jump to `DOCKER-USER`.
 //!
 //! Chains on the input and output hooks are only recorded: a default-deny chain may explain why
 //! traffic from or to other nodes is lost.
@@ -85,13 +86,15 @@ struct RuleSummary {
     /// The fingerprint, if the rule is weft's.
     fingerprint: Option<String>,
     drops_all: bool,
+    jumps_to_docker_user: bool,
 }
 
 /// A change to a foreign chain. Only weft's own rules are ever added or deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Inserts a rule, given by its expressions, at the top of iptables' FORWARD chain of a family.
-    Insert(u8, Vec<u8>),
+    /// Inserts a rule, given by its expressions, into iptables' FORWARD chain of a family: after the rule
+    /// with this handle, or at the top.
+    Insert(u8, Option<u64>, Vec<u8>),
     /// Appends a rule to a chain of the filter table.
     Append(u8, &'static str, Vec<u8>),
     /// Creates or empties weft's own chain in the filter table.
@@ -180,6 +183,7 @@ impl Chain {
                 handle: rule.handle,
                 fingerprint,
                 drops_all: rule.drops_everything(),
+                jumps_to_docker_user: docker::jumps_to_user_chain(&rule),
             });
         })?;
         self.docker = Bridges::find(&output_rules);
@@ -302,6 +306,12 @@ impl Chain {
         desired.iter().all(|rule| fingerprints.contains(rule.fingerprint().as_str()))
     }
 
+    /// Returns the position of the first jump to `DOCKER-USER`, unless an unconditional drop precedes it.
+    fn find_docker_user_jump(&self) -> Option<usize> {
+        let mut reachable = self.rules.iter().take_while(|rule| !rule.drops_all);
+        reachable.position(|rule| rule.jumps_to_docker_user)
+    }
+
     /// Returns whether the chain ends with `desired`, so that every foreign rule takes precedence.
     fn ends_with(&self, desired: &[RuleSpec]) -> bool {
         let mut found = self.rules.iter().rev().map(|rule| rule.fingerprint.clone());
@@ -329,15 +339,18 @@ impl Chain {
         }
         let ours: Vec<&RuleSummary> =
             self.rules.iter().filter(|rule| rule.fingerprint.is_some()).collect();
+        let jump = self.find_docker_user_jump();
+        let before_jump = &self.rules[..jump.unwrap_or(0)];
         let is_current = ours.len() == accepts.len() + guards.len()
+            && before_jump.iter().all(|rule| rule.fingerprint.is_none())
             && self.has_accepts(&accepts)
             && self.ends_with(&guards);
         if !is_current {
             edits.extend(ours.iter().map(|rule| Edit::Delete(family, rule.handle)));
-            // Each rule is inserted at the top, so the last one goes first.
-            edits.extend(
-                accepts.into_iter().rev().map(|rule| Edit::Insert(family, rule.expressions)),
-            );
+            // Each rule is inserted at the same place, so the last one goes first.
+            let after = jump.map(|position| self.rules[position].handle);
+            let insert = |rule: RuleSpec| Edit::Insert(family, after, rule.expressions);
+            edits.extend(accepts.into_iter().rev().map(insert));
             edits.extend(guards.into_iter().map(append));
         }
         if fingerprints.is_none() && self.accept_chain.is_some() {
@@ -365,9 +378,15 @@ pub(crate) fn apply(socket: &mut NetlinkSocket, edits: &[Edit]) -> Result<(), Ne
     let mut batch = Batch::new(socket, IPTABLES_TABLE);
     for edit in edits {
         match edit {
-            Edit::Insert(family, expressions) => {
+            Edit::Insert(family, None, expressions) => {
                 batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE, *family, |w| {
                     write_rule(w, IPTABLES_CHAIN, expressions);
+                });
+            }
+            Edit::Insert(family, Some(handle), expressions) => {
+                batch.add_in_family(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, *family, |w| {
+                    write_rule(w, IPTABLES_CHAIN, expressions);
+                    w.attr(NFTA_RULE_POSITION, &handle.to_be_bytes());
                 });
             }
             Edit::Append(family, chain, expressions) => {
@@ -407,6 +426,11 @@ pub fn blockers(chains: &[Chain]) -> impl Iterator<Item = &Chain> {
         chain.access.as_ref().is_some_and(|access| !access.connects_pods)
             && !variants.iter().any(|rules| chain.has_accepts(rules))
     })
+}
+
+/// Returns true if one of iptables' FORWARD chains drops connections between pods.
+pub(crate) fn lacks_accepts(chains: &[Chain]) -> bool {
+    blockers(chains).any(Chain::is_iptables_forward)
 }
 
 /// Returns a note for each of iptables' FORWARD chains that has narrow accept rules for pods.

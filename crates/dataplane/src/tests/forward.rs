@@ -47,13 +47,23 @@ fn a_forward_chain_that_drops_gets_two_accepts() {
     ns.sh("iptables-nft -N DOCKER-USER && iptables-nft -A FORWARD -j DOCKER-USER &&
            iptables-nft -A FORWARD -i docker0 -j ACCEPT && iptables-nft -P FORWARD DROP");
     let handle = start(&ns);
+    let (policy, jump) = ("-P FORWARD DROP", "-A FORWARD -j DOCKER-USER");
+    let expected = [policy, jump, ACCEPTS[0], ACCEPTS[1], "-A FORWARD -i docker0 -j ACCEPT"];
+    eventually("the accept rules", || list_forward_chain(&ns, "iptables-nft") == expected);
+    eventually("the condition to clear", || forward_drops(&handle).is_empty());
     let with_accepts =
         || list_forward_chain(&ns, "iptables-nft").get(1..3).is_some_and(|two| two == ACCEPTS);
-    eventually("the accept rules", with_accepts);
-    let all = list_forward_chain(&ns, "iptables-nft");
-    assert_eq!(all[0], "-P FORWARD DROP");
-    assert_eq!(all[3..], ["-A FORWARD -j DOCKER-USER", "-A FORWARD -i docker0 -j ACCEPT"]);
-    eventually("the condition to clear", || forward_drops(&handle).is_empty());
+    ns.sh("iptables-nft -D FORWARD 1");
+    assert!(with_accepts());
+    // The administrator's chain comes first, wherever its jump is added.
+    for _ in 0..8 {
+        ns.sh("iptables-nft -I FORWARD 3 -j DOCKER-USER");
+        eventually("the accept rules to move", || {
+            list_forward_chain(&ns, "iptables-nft") == expected
+        });
+        ns.sh("iptables-nft -D FORWARD 1");
+    }
+    assert!(handle.conditions().iter().all(|it| it.reason != Reason::KernelFight));
     // iptables can restore its own saved rules.
     ns.sh("iptables-nft-save > /dev/null && iptables-nft-save -c | iptables-nft-restore -c");
     assert!(with_accepts());
