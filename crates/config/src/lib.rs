@@ -2,6 +2,7 @@
 //! source of each setting. Does not bind sockets or keep files open.
 
 mod canary;
+mod dropped_lines;
 mod env;
 mod error;
 mod external_host;
@@ -31,6 +32,7 @@ use ipnet::IpNet;
 use serde::Serialize;
 
 pub use canary::SkippedChecks;
+pub use dropped_lines::DroppedLine;
 pub use env::{Env, MapEnv, ProcessEnv, read_settings_file};
 pub use error::{ConfigError, ConfigErrors};
 pub use fingerprint::fingerprint;
@@ -246,6 +248,8 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// Variables that look like misspelled settings. Each has a line in `warnings`, too.
     pub misspelled: Vec<Misspelled>,
+    /// Lines of the settings file that have no effect. Each has a line in `warnings`, too.
+    pub dropped_lines: Vec<DroppedLine>,
 }
 
 /// Settings for locating the API server.
@@ -488,9 +492,12 @@ fn read_config(r: &mut Reader<'_>) -> Config {
     let policy_audit = r.get("POLICY_AUDIT", Vec::new(), value::namespaces);
     let misspelled = misspelled::find(r.env);
     r.warnings.extend(misspelled.iter().map(ToString::to_string));
+    let dropped_lines = dropped_lines::find(r.env);
+    r.warnings.extend(dropped_lines.iter().map(ToString::to_string));
 
     Config {
         misspelled,
+        dropped_lines,
         ipalloc_init: r.get("IPALLOC_INIT", IpallocInit::Consensus(None), value::init),
         mtu: r.get("MTU", None, value::mtu),
         peers,

@@ -38,7 +38,9 @@ pub(super) fn bare_value(text: &str) -> &str {
 /// Returns the text before the comment, or `None` if there is no comment.
 pub(super) fn before_comment(text: &str) -> Option<&str> {
     let starts_word = |at: usize| at == 0 || text[..at].ends_with(is_blank);
-    let (at, _) = text.match_indices('#').find(|(at, _)| starts_word(*at))?;
+    // systemd turns `"value" # comment` into `value# comment`.
+    let ends_word = |at: usize| text[at + 1..].starts_with(is_blank);
+    let (at, _) = text.match_indices('#').find(|(at, _)| starts_word(*at) || ends_word(*at))?;
     Some(text[..at].trim_end_matches(is_blank))
 }
 
@@ -121,6 +123,7 @@ mod tests {
             "“off”",
             "\" off \" # not yet",
             "off # not yet",
+            "off# not yet",
             "off\t#not yet",
             "off\u{a0}",
         ] {

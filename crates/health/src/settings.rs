@@ -3,16 +3,19 @@
 use weft_config::{Config, has_comment_key, member_only_key};
 use weft_proto::api::{Condition, Health, Reason};
 
-/// Reports environment variables that look like misspelled settings.
+/// Reports environment variables that look like misspelled settings, and settings that systemd drops.
 pub fn unknown_variables(config: &Config) -> Option<Condition> {
-    if config.misspelled.is_empty() {
+    let mut message: Vec<String> = config.misspelled.iter().map(ToString::to_string).collect();
+    message.extend(config.dropped_lines.iter().map(ToString::to_string));
+    if message.is_empty() {
         return None;
     }
-    let message: Vec<String> = config.misspelled.iter().map(ToString::to_string).collect();
-    let mut hint = "rename or remove the variable where the agent gets it (the DaemonSet, Helm's \
+    let mut hint = "correct or remove the variable where the agent gets it (the DaemonSet, Helm's \
                     `env` or /etc/default/weft), then restart the agent"
         .to_owned();
-    if config.misspelled.iter().any(|variable| variable.meant == "IPALLOC_RANGE") {
+    if config.misspelled.iter().any(|variable| variable.meant == "IPALLOC_RANGE")
+        || config.dropped_lines.iter().any(|line| line.name == "IPALLOC_RANGE")
+    {
         hint.push_str("; an existing cluster cannot change its IPALLOC_RANGE, so remove that one");
     }
     Some(Condition::new(Health::Degraded, Reason::UnknownVariable, message.join(" "), hint))
