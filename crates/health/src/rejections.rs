@@ -201,8 +201,9 @@ fn hint(culprit: Culprit, first: &PeerRejection, context: &NodeContext<'_>) -> S
         }
         (Culprit::ThisNode | Culprit::Unknown, Failure::CLUSTER) => {
             "if the two clusters should stay separate, remove that address from KUBE_PEERS. To \
-             move this node to the other cluster: delete its pods, stop its agent, empty its \
-             STATE_DIR, and start the agent"
+             move this node to the other cluster: stop its pods or containers, stop its agent, empty \
+             its STATE_DIR, and start the agent. With the Debian package, that is `systemctl stop \
+             weft && mv -T /var/lib/weft /var/lib/weft.old && systemctl start weft`"
                 .to_owned()
         }
         (Culprit::ThisNode | Culprit::Unknown, _) => {

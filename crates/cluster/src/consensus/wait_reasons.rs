@@ -179,7 +179,10 @@ pub(super) fn explain_list_mismatch(plan: &BootstrapPlan, other: &PeerResponse) 
         let add = format_names(unnamed.iter().map(|(entry, _)| *entry));
         return WaitReason::new(
             format!("{}; both list {}", words.join(", and "), format_names(both)),
-            format!("add {add} to KUBE_PEERS, possibly in place of a wrong entry; {RESTART_HINT}"),
+            format!(
+                "add {add} to KUBE_PEERS, possibly in place of a wrong entry; {RESTART_HINT}. If NAT \
+                 separates the nodes, see \"Nodes behind NAT\" in docs/encryption.md instead"
+            ),
         );
     }
     WaitReason::new(
