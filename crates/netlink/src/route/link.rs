@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::os::fd::RawFd;
 
+use ipnet::IpNet;
 use weft_proto::Family;
 
 use crate::codec::{Writer, attr, attr_u32, attrs, be16, ip, text, u32_at};
@@ -196,6 +197,16 @@ pub fn new_address(link: u32, address: IpAddr, scope: u8) -> Request {
         w.words(&[link]);
     };
     Request::new(RTM_NEWADDR, ifaddrmsg).attr(IFA_LOCAL, address).create()
+}
+
+/// Builds an `RTM_NEWADDR` or `RTM_DELADDR` request for an address with its subnet's prefix length.
+pub fn subnet_address(kind: u16, link: u32, address: IpNet) -> Request {
+    let ifaddrmsg = |w: &mut Writer| {
+        w.raw(&[Family::of_net(&address).af_number(), address.prefix_len(), 0, RT_SCOPE_UNIVERSE]);
+        w.words(&[link]);
+    };
+    let request = Request::new(kind, ifaddrmsg).attr(IFA_LOCAL, address.addr());
+    if kind == RTM_NEWADDR { request.create() } else { request }
 }
 
 /// Dumps all addresses in the network namespace with this ID, which is a link's [`Link::peer_netns`].

@@ -23,6 +23,9 @@ pub const PROBE: &str = "weft-fib";
 /// The service proxy.
 pub const SERVICES: &str = "weft-services";
 
+/// Translates a Docker container's address on `docker_gwbridge`, in the container's network namespace.
+pub const GATEWAY: &str = "weft-gateway";
+
 /// Exists while denied TCP connections are being reset.
 pub const RESET: &str = "weft-reset";
 /// Redirects DNS queries in a container's network namespace, while the resolver runs.
