@@ -1,6 +1,7 @@
 //! Defines how each optional feature reports its status, stops, and is removed by `agent cleanup`.
 //! The `wiring` module starts the features.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -108,6 +109,15 @@ impl Feature for Canary {
 
     fn conditions(&self) -> Vec<Condition> {
         Self::conditions(self)
+    }
+}
+
+/// The file in which `weft-driver` reports a condition.
+pub(crate) struct DriverConditionFile(pub PathBuf);
+
+impl Feature for DriverConditionFile {
+    fn conditions(&self) -> Vec<Condition> {
+        weft_host::files::read_json(&self.0).ok().flatten().into_iter().collect()
     }
 }
 

@@ -52,6 +52,10 @@ pub const TOKEN_FILE: &str = "token";
 pub const SOCKET_FILE: &str = "agent.sock";
 /// The socket of `weft-driver`, where Docker looks for the plugin `weft`.
 pub const DRIVER_SOCKET: &str = "/run/docker/plugins/weft.sock";
+/// The bridge on which Docker gives a container a second interface, for egress traffic and published ports.
+pub const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// File in the run directory with a condition that `weft-driver` has found, for the agent's status.
+pub const DRIVER_CONDITION_FILE: &str = "docker-condition.json";
 /// Marker file in the run directory. The CNI plugin writes it when the agent reports that it is
 /// ready.
 pub const READY_FILE: &str = "ready";

@@ -19,7 +19,7 @@ use weft_proto::api::Reason;
 use weft_services::{ServiceProxy, ServiceProxyInputs, must_serve};
 
 use super::Wiring;
-use crate::features::{Feature, Features};
+use crate::features::{DriverConditionFile, Feature, Features};
 use crate::protected::ProtectedTracker;
 
 /// The handles of the features that are on.
@@ -30,6 +30,7 @@ pub(super) struct OptionalFeatures {
     pub names: Arc<Names>,
     pub canary: Arc<Canary>,
     pub firewall: Arc<Firewall>,
+    driver: Arc<DriverConditionFile>,
 }
 
 impl OptionalFeatures {
@@ -41,6 +42,7 @@ impl OptionalFeatures {
             Some(self.names.clone() as Arc<dyn Feature>),
             Some(self.canary.clone() as Arc<dyn Feature>),
             Some(self.firewall.clone() as Arc<dyn Feature>),
+            Some(self.driver.clone() as Arc<dyn Feature>),
         ];
         all.into_iter().flatten().collect()
     }
@@ -169,6 +171,8 @@ impl Wiring {
             });
         }
         self.tasks.add(protected.run(self.mesh.watch()));
+        let driver_file = self.config.run_dir.join(weft_proto::names::DRIVER_CONDITION_FILE);
+        let driver = Arc::new(DriverConditionFile(driver_file));
         Ok(OptionalFeatures {
             firewall: self.start_firewall(overlay, balancer.as_deref()),
             services,
@@ -176,6 +180,7 @@ impl Wiring {
             multicast,
             names: self.start_names(),
             canary: self.start_canary(overlay, probes),
+            driver,
         })
     }
 }

@@ -8,13 +8,17 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use bollard::Docker;
+use tokio::sync::watch;
 use weft_cni_shim::HostVeths;
 use weft_host::lock;
 use weft_resolver::Resolver;
 
 use crate::agent::{Agent, AgentError};
+use crate::holds::Holds;
 use crate::options::Options;
 use crate::outage::Outage;
+use crate::second_address::SecondAddresses;
 use crate::state::State;
 
 const AGENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,6 +32,11 @@ pub(crate) struct Driver {
     /// Held while this node's users of a network change, so that the reconciliation does not
     /// remove the user of a network that is being created.
     pub users_lock: tokio::sync::Mutex<()>,
+    /// Held while `docker_gwbridge` is created. It has the time at which the API was last awaited in vain.
+    pub gateway_bridge_lock: tokio::sync::Mutex<Option<Instant>>,
+    pub second_addresses: SecondAddresses,
+    /// The connection to Docker's API, while that answers.
+    pub docker: watch::Sender<Option<Docker>>,
     /// Set by the calls that show that dockerd is running and not shutting down.
     pub engine_called: AtomicBool,
     /// True if dockerd is known to ask the network driver whether it needs a gateway.
@@ -37,6 +46,7 @@ pub(crate) struct Driver {
     /// The addresses of deleted endpoints for which Docker has yet to call `ReleaseAddress`.
     pub unreleased: Mutex<BTreeSet<IpAddr>>,
     state: Mutex<State>,
+    holds: Mutex<Holds>,
     veths: Mutex<HostVeths>,
     outage: Mutex<Outage>,
 }
@@ -48,11 +58,15 @@ impl Driver {
             resolver,
             run_dir: options.run_dir.clone(),
             users_lock: tokio::sync::Mutex::default(),
+            gateway_bridge_lock: tokio::sync::Mutex::default(),
+            second_addresses: SecondAddresses::default(),
+            docker: watch::Sender::default(),
             engine_called: AtomicBool::default(),
             engine_checks_gateway: AtomicBool::default(),
             start_failed: AtomicBool::default(),
             unreleased: Mutex::default(),
             state: Mutex::new(State::load(&options.state_dir, &options.run_dir)),
+            holds: Mutex::new(Holds::load(&options.state_dir)),
             veths: Mutex::new(HostVeths::open().context("cannot open a netlink socket")?),
             outage: Mutex::default(),
         })
@@ -60,6 +74,14 @@ impl Driver {
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
+    }
+
+    /// Returns the holds, after it has brought them up to date with the endpoints.
+    pub(crate) fn holds(&self) -> MutexGuard<'_, Holds> {
+        let in_use = self.state().endpoints().iter().flat_map(|it| it.addresses.clone()).collect();
+        let mut holds = lock(&self.holds);
+        holds.update(&in_use, Instant::now());
+        holds
     }
 
     pub(crate) fn veths(&self) -> MutexGuard<'_, HostVeths> {

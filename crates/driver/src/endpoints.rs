@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -14,7 +15,6 @@ use ipnet::IpNet;
 use weft_cni_shim::write_release_marker;
 use weft_host::{debug_log, lock};
 use weft_proto::Family;
-use weft_proto::api::dns::NameView;
 use weft_proto::api::{Attachment, NetworkRequest};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::format_mac;
@@ -22,18 +22,21 @@ use weft_resolver::DOCKER_DNS_SERVER;
 
 use crate::agent::{AgentError, LOCAL_TIMEOUT, TEMPORARY_FAILURE};
 use crate::driver::Driver;
-use crate::protocol::{AddressRequest, EndpointRequest, PoolId};
+use crate::holds::Hold;
+use crate::protocol::{AddressRequest, EndpointRequest, NAME_OPTION};
+use crate::second_address::Trigger;
 use crate::state::{Endpoint, Network};
-use crate::validate;
+use crate::{requester, validate};
 
 impl Driver {
     /// Reserves one address, and returns it with the subnet's prefix length.
     pub(crate) async fn request_address(
         &self,
-        pool: PoolId,
+        request: &AddressRequest,
         mac: [u8; 6],
         wanted: Option<IpAddr>,
     ) -> anyhow::Result<IpNet> {
+        let pool = request.pool;
         let family = Family::of_net(&pool.subnet);
         let (network_id, network) = self.network_with_pool(pool.subnet)?;
         if let Some(address) = wanted.filter(|address| network.reserved.contains(address)) {
@@ -51,7 +54,11 @@ impl Driver {
             self.release(&endpoint).await;
             bail!("{TEMPORARY_FAILURE}: {address} is reserved for a container that is starting");
         }
+        let mut holds = self.holds().list(&network.subnets);
+        holds.retain(|hold| wanted.is_none() && Family::of(hold.address) == family);
         let lease = NetworkRequest {
+            preferred: self.find_own_hold(request, &holds).await,
+            avoided: holds.iter().map(|hold| hold.address).collect(),
             family: Some(family),
             addresses: wanted.into_iter().collect(),
             range: pool.range,
@@ -74,6 +81,29 @@ impl Driver {
             self.release(&endpoint).await;
         }
         reserved
+    }
+
+    /// Returns the address that is held for the container that has made this request, if that is known.
+    async fn find_own_hold(&self, request: &AddressRequest, holds: &[Hold]) -> Option<IpAddr> {
+        let docker = self.docker.borrow().clone();
+        let requester = match (holds, request.options.get(NAME_OPTION), docker) {
+            ([], ..) => return None,
+            (_, Some(name), _) => name.clone(),
+            (_, None, Some(docker)) => {
+                let owners = holds.iter().map(|hold| hold.owner.as_str()).collect();
+                let network_ids: Vec<String> = {
+                    let state = self.state();
+                    let sharing =
+                        state.networks().filter(|(_, it)| it.has_pool(request.pool.subnet));
+                    sharing.map(|(id, _)| id.clone()).collect()
+                };
+                requester::find_among(&docker, &owners, &network_ids).await?
+            }
+            // A dockerd that is starting serves no API yet, and starts only containers that have run before.
+            ([only], None, None) => only.owner.clone(),
+            (_, None, None) => return None,
+        };
+        holds.iter().find(|hold| hold.owner == requester).map(|hold| hold.address)
     }
 
     /// Frees the reservation of a start that failed before `CreateEndpoint`.
@@ -103,6 +133,9 @@ impl Driver {
         let network_id = request.network_id.clone();
         let network = self.state().network(&network_id).cloned();
         let network = network.ok_or_else(|| self.unknown_network())?;
+        if self.state().needs_gateway(&network_id) {
+            self.ensure_gateway_bridge().await;
+        }
         let mut reservation = self.take_reservation(&network_id, &network, mac);
         if !reservation.addresses.iter().all(|reserved| addresses.contains(reserved)) {
             self.release(&reservation).await;
@@ -137,16 +170,39 @@ impl Driver {
                 let has_ipv4 = known.addresses.iter().any(IpAddr::is_ipv4);
                 known.has_multicast_route = known.offers_multicast && has_ipv4 && is_first;
                 known.sandbox = sandbox;
+                known.view.is_pending = true;
             })
         };
         let endpoint = endpoint.context("the endpoint is unknown: start the container again")?;
-        self.start_resolver(&endpoint).await;
+        tokio::join!(
+            self.start_resolver(&endpoint),
+            self.reconcile_second_address(&request.sandbox_key, Trigger::Joining)
+        );
         Ok(endpoint)
     }
 
+    /// Hides the container's second address, if Docker has added it since [`Self::join`].
+    pub(crate) async fn finish_join(&self, id: &str) {
+        let sandbox = self.state().endpoint(id).and_then(|endpoint| endpoint.sandbox.clone());
+        if let Some(sandbox) = sandbox {
+            self.reconcile_second_address(&sandbox, Trigger::Joined).await;
+        }
+    }
+
     pub(crate) async fn leave(&self, id: &str) {
-        self.state().update_endpoint(id, |endpoint| endpoint.sandbox = None);
+        let mut sandbox = None;
+        self.state().update_endpoint(id, |endpoint| sandbox = endpoint.sandbox.take());
         self.resolver.detach(id).await;
+        // The default route moves to another weft network before its interface is deleted.
+        let remains = |sandbox: &PathBuf| !self.state().list_routed_addresses(sandbox).is_empty();
+        if let Some(sandbox) = sandbox.filter(remains) {
+            self.reconcile_second_address(&sandbox, Trigger::Changed).await;
+        }
+    }
+
+    pub(crate) async fn reconcile_second_address(&self, sandbox: &Path, trigger: Trigger) {
+        let own_addresses = self.state().list_routed_addresses(sandbox);
+        self.second_addresses.reconcile(sandbox, own_addresses, trigger).await;
     }
 
     /// Frees an endpoint. After a reboot, Docker deletes endpoints that are no longer known.
@@ -182,17 +238,6 @@ impl Driver {
         let target = weft_resolver::Endpoint { netns, network, servers, view };
         if let Err(error) = self.resolver.attach(id, target).await {
             tracing::warn!(endpoint = id, "cannot resolve the names of other hosts yet: {error:#}");
-        }
-    }
-
-    /// Passes an endpoint's links and its network's local name to the resolver, if they have changed.
-    pub(crate) async fn update_view(&self, id: &str, view: NameView) {
-        if self.state().endpoint(id).is_none_or(|known| known.view == view) {
-            return;
-        }
-        let endpoint = self.state().update_endpoint(id, |known| known.view = view);
-        if let Some(endpoint) = endpoint {
-            self.start_resolver(&endpoint).await;
         }
     }
 

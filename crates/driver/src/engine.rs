@@ -1,12 +1,12 @@
-//! Follows Docker's API: learns the containers' names, repairs what the driver missed while it was
-//! down, and repeats the restarts that failed for lack of the agent.
+//! Follows Docker's API: has containers inspected when their networks change, repairs what the driver
+//! missed while it was down, and checks `docker_gwbridge`.
 //!
 //! It polls nothing, and connects only to a dockerd that is running. Otherwise systemd's
 //! `docker.socket` would start a dockerd that the administrator has stopped.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
@@ -14,27 +14,29 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bollard::errors::Error as DockerError;
-use bollard::models::{ContainerInspectResponse, EndpointSettings, EventMessage};
+use bollard::models::{ContainerInspectResponse, EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::{Notify, OnceCell};
 use weft_cni_shim::PeerLocation;
 use weft_host::lock;
 use weft_host::machine::now_ms;
-use weft_proto::names::parse_mac;
+use weft_proto::api::Condition;
+use weft_proto::names::DOCKER_GATEWAY_BRIDGE;
 
-use crate::container::{awaits_restart, dns_names, name_view};
+use crate::directory::{Directory, NetworkTraits};
 use crate::driver::Driver;
+use crate::gateway_bridge::{self, BridgeOptions};
 use crate::protocol::{DRIVER_NAME, PoolData};
-use crate::state::{Endpoint, Network, OWNER_PREFIX};
+use crate::second_address::Trigger;
+use crate::state::Network;
 use crate::validate;
 
 /// Exists while dockerd runs, unless `--pidfile` names another file.
 const DOCKER_PID_FILE: &str = "/run/docker.pid";
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const NAMES_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(30);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Long, because Docker answers an inspection of a starting container only once it has started.
 const API_TIMEOUT_SECS: u64 = 120;
 /// Docker stores a network or an endpoint within this time after the driver has created it.
@@ -44,15 +46,16 @@ const GATEWAY_CHECK_API_VERSION: (usize, usize) = (1, 48);
 
 /// Follows dockerd whenever it is running, and reconnects after an error. Never returns.
 pub(crate) async fn run(driver: Arc<Driver>, host: String) {
-    let mut last_error = String::new();
+    let (mut last_error, mut are_addresses_revealed) = (String::new(), false);
     loop {
         if driver.engine_called.load(Relaxed) || Path::new(DOCKER_PID_FILE).exists() {
             let result = match connect(&host).await {
                 Ok(docker) => {
                     last_error.clear();
-                    let result = Engine { driver: &driver, docker, stopped: Mutex::default() }
-                        .follow()
-                        .await;
+                    are_addresses_revealed = false;
+                    driver.docker.send_replace(Some(docker.clone()));
+                    let result = Engine::new(&driver, docker).follow().await;
+                    driver.docker.send_replace(None);
                     driver.engine_called.store(false, Relaxed);
                     driver.engine_checks_gateway.store(false, Relaxed);
                     result
@@ -66,7 +69,19 @@ pub(crate) async fn run(driver: Arc<Driver>, host: String) {
                 last_error = error;
             }
         }
+        if !std::mem::replace(&mut are_addresses_revealed, true) {
+            reveal_second_addresses(&driver).await;
+        }
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Prepares the containers for a live restore. Their next inspection hides the addresses again.
+async fn reveal_second_addresses(driver: &Driver) {
+    let sandboxes: BTreeSet<_> =
+        driver.state().endpoints().iter().filter_map(|endpoint| endpoint.sandbox.clone()).collect();
+    for sandbox in sandboxes {
+        driver.reconcile_second_address(&sandbox, Trigger::EngineExited).await;
     }
 }
 
@@ -76,16 +91,47 @@ async fn connect(host: &str) -> Result<Docker, DockerError> {
         .await
 }
 
-/// One connection to a running dockerd.
-struct Engine<'a> {
-    driver: &'a Driver,
-    docker: Docker,
-    /// The containers that a user has stopped. Docker's restart policy does not apply to them, so a
-    /// start that has failed was the user's, who has seen the error.
-    stopped: Mutex<BTreeSet<String>>,
+/// What the events of one container ask for.
+#[derive(Default)]
+struct Changes {
+    /// The names of the networks that it has left.
+    left: Vec<String>,
+    needs_inspection: bool,
 }
 
-impl Engine<'_> {
+/// One connection to a running dockerd.
+pub(crate) struct Engine<'a> {
+    pub driver: &'a Driver,
+    pub docker: Docker,
+    /// The containers that a user has stopped. Docker's restart policy does not apply to them, so a
+    /// start that has failed was the user's, who has seen the error.
+    pub stopped: Mutex<BTreeSet<String>>,
+    pub directory: Mutex<Directory>,
+    /// Set once `directory` has all running containers.
+    pub first_scan: OnceCell<()>,
+    /// The namespace of each container that has been in a weft network, by container ID.
+    pub sandboxes: Mutex<BTreeMap<String, PathBuf>>,
+    /// By network ID.
+    pub network_traits: Mutex<BTreeMap<String, NetworkTraits>>,
+    networks_changed: Notify,
+    default_bridge_options: OnceCell<BridgeOptions>,
+}
+
+impl<'a> Engine<'a> {
+    fn new(driver: &'a Driver, docker: Docker) -> Self {
+        Self {
+            driver,
+            docker,
+            stopped: Mutex::default(),
+            directory: Mutex::default(),
+            first_scan: OnceCell::new(),
+            sandboxes: Mutex::default(),
+            network_traits: Mutex::default(),
+            networks_changed: Notify::new(),
+            default_bridge_options: OnceCell::new(),
+        }
+    }
+
     /// Returns when dockerd exits or a request fails.
     async fn follow(&self) -> anyhow::Result<()> {
         let version = self.docker.client_version();
@@ -98,11 +144,13 @@ impl Engine<'_> {
         tokio::select! {
             result = self.follow_events() => result,
             result = repair => result.map(drop),
+            result = self.watch_gateway_bridge() => result,
         }
     }
 
     async fn follow_events(&self) -> anyhow::Result<()> {
-        let actions = ["connect", "rename", "stop", "start", "destroy"].map(String::from);
+        let actions = ["connect", "disconnect", "rename", "stop", "start", "create", "destroy"]
+            .map(String::from);
         let filters = HashMap::from([("event".into(), actions.into())]);
         // Docker replays the events from before the subscription, so none is lost after the list.
         let since = Some((now_ms() / 1000).saturating_sub(1).to_string());
@@ -110,21 +158,19 @@ impl Engine<'_> {
         let mut events = pin!(self.docker.events(Some(options)));
         // Containers are inspected concurrently, because one may be slow to start. The inspections
         // of one container are in order, so that an old name cannot replace a new one.
-        let (mut queued, mut active) = (BTreeSet::<String>::new(), BTreeSet::new());
+        let (mut queued, mut active) = (BTreeMap::<String, Changes>::new(), BTreeSet::new());
         let mut inspections = FuturesUnordered::new();
         loop {
-            for id in &queued - &active {
-                queued.remove(&id);
-                active.insert(id.clone());
+            for (id, changes) in queued.extract_if(.., |id, _| active.insert(id.clone())) {
                 inspections.push(async move {
-                    let result = self.learn_names(&id).await;
+                    let result = self.apply_changes(&id, changes).await;
                     (id, result)
                 });
             }
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Ok(()) };
-                    queued.extend(self.handle_event(event?));
+                    self.handle_event(event?, &mut queued);
                 }
                 Some((id, result)) = inspections.next() => {
                     active.remove(&id);
@@ -134,18 +180,82 @@ impl Engine<'_> {
         }
     }
 
-    /// Returns the container whose names the event may have changed.
-    fn handle_event(&self, event: EventMessage) -> Option<String> {
+    async fn apply_changes(&self, container_id: &str, changes: Changes) -> anyhow::Result<()> {
+        if !self.driver.state().is_in_use() {
+            return Ok(());
+        }
+        if changes.needs_inspection {
+            return self.learn_names(container_id).await;
+        }
+        self.forget_networks(container_id, &changes.left).await;
+        Ok(())
+    }
+
+    /// Returns `None` if the event lacks a field.
+    fn handle_event(
+        &self,
+        event: EventMessage,
+        queued: &mut BTreeMap<String, Changes>,
+    ) -> Option<()> {
+        use EventMessageTypeEnum::{CONTAINER, NETWORK};
         let actor = event.actor?;
-        match event.action?.as_str() {
-            "rename" => return actor.id.filter(|_| self.driver.state().is_in_use()),
-            "stop" => _ = lock(&self.stopped).insert(actor.id?),
-            "start" | "destroy" => _ = lock(&self.stopped).remove(&actor.id?),
+        let (id, mut attributes) = (actor.id?, actor.attributes.unwrap_or_default());
+        match (event.typ?, event.action?.as_str()) {
+            (NETWORK, "connect") => {
+                queued.entry(attributes.remove("container")?).or_default().needs_inspection = true;
+            }
+            (NETWORK, "disconnect") => {
+                let changes = queued.entry(attributes.remove("container")?).or_default();
+                changes.left.extend(attributes.remove("name"));
+            }
+            (NETWORK, "create" | "destroy") => {
+                lock(&self.network_traits).remove(&id);
+                let is_own = attributes.get("type").is_some_and(|driver| driver == DRIVER_NAME);
+                if is_own
+                    || attributes.get("name").is_some_and(|name| name == DOCKER_GATEWAY_BRIDGE)
+                {
+                    self.networks_changed.notify_one();
+                }
+            }
+            (CONTAINER, "rename") => queued.entry(id).or_default().needs_inspection = true,
+            (CONTAINER, "stop") => _ = lock(&self.stopped).insert(id),
+            (CONTAINER, "start") => _ = lock(&self.stopped).remove(&id),
+            (CONTAINER, "destroy") => {
+                lock(&self.stopped).remove(&id);
+                lock(&self.sandboxes).remove(&id);
+                self.driver.holds().mark_removed(attributes.get("name")?);
+            }
             _ => {}
         }
-        let mut attributes = actor.attributes?;
-        let is_own = attributes.get("type").is_some_and(|driver| driver == DRIVER_NAME);
-        attributes.remove("container").filter(|_| is_own)
+        Some(())
+    }
+
+    /// Reports whether `docker_gwbridge` has the daemon's default options, now and after each change.
+    async fn watch_gateway_bridge(&self) -> anyhow::Result<()> {
+        loop {
+            match self.check_gateway_bridge().await {
+                Ok(condition) => gateway_bridge::report(&self.driver.run_dir, condition.as_ref()),
+                Err(error) => {
+                    tracing::warn!("cannot check the options of {DOCKER_GATEWAY_BRIDGE}: {error}");
+                }
+            }
+            self.networks_changed.notified().await;
+        }
+    }
+
+    async fn check_gateway_bridge(&self) -> Result<Option<Condition>, DockerError> {
+        let is_needed = {
+            let state = self.driver.state();
+            state.networks().any(|(id, _)| state.needs_gateway(id))
+        };
+        if !is_needed {
+            return Ok(None);
+        }
+        let bridge = if_exists(self.docker.inspect_network(DOCKER_GATEWAY_BRIDGE, None).await)?;
+        let Some(bridge) = bridge else { return Ok(None) };
+        let read_defaults = || gateway_bridge::read_default_options(&self.docker);
+        let defaults = self.default_bridge_options.get_or_try_init(read_defaults).await?;
+        Ok(gateway_bridge::compare(&bridge.options.unwrap_or_default(), defaults))
     }
 
     async fn catch_up(&self) -> anyhow::Result<()> {
@@ -157,47 +267,12 @@ impl Engine<'_> {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             self.learn_all_names().await?;
+            // Networks may have been restored, and dockerd may have created the bridge without an event.
+            self.networks_changed.notify_one();
             if is_settled {
                 return Ok(());
             }
             tokio::time::sleep(STORE_GRACE_PERIOD).await;
-        }
-    }
-
-    /// Inspects the containers again while one lacks its names, because its inspection has failed.
-    async fn retry_missing_names(&self) -> anyhow::Result<()> {
-        let is_overdue = |endpoint: &Endpoint| {
-            endpoint.sandbox.is_some()
-                && endpoint.names.is_empty()
-                && endpoint.is_older_than(NAMES_RETRY_INTERVAL)
-        };
-        loop {
-            tokio::time::sleep(NAMES_RETRY_INTERVAL).await;
-            let has_overdue = self.driver.state().endpoints().iter().any(is_overdue);
-            if has_overdue {
-                self.learn_all_names().await?;
-            }
-        }
-    }
-
-    async fn repeat_restarts(&self) -> anyhow::Result<()> {
-        let driver = self.driver;
-        // Starts may have failed while the driver was down.
-        driver.start_failed.store(true, Relaxed);
-        let mut backoff = RETRY_INTERVAL;
-        loop {
-            tokio::time::sleep(backoff).await;
-            let has_networks = driver.state().networks().next().is_some();
-            if !has_networks || !driver.start_failed.load(Relaxed) || !driver.agent.is_ready().await
-            {
-                backoff = RETRY_INTERVAL;
-                continue;
-            }
-            driver.start_failed.store(false, Relaxed);
-            self.restart_containers().await?;
-            if driver.start_failed.load(Relaxed) {
-                backoff = MAX_RESTART_BACKOFF.min(backoff * 2);
-            }
         }
     }
 
@@ -262,103 +337,7 @@ impl Engine<'_> {
         Ok(is_settled)
     }
 
-    async fn learn_all_names(&self) -> anyhow::Result<()> {
-        let networks: Vec<_> = self.driver.state().networks().map(|(id, _)| id.clone()).collect();
-        if networks.is_empty() {
-            return Ok(());
-        }
-        for id in self.list_containers("network", networks).await? {
-            self.learn_names(&id).await?;
-        }
-        Ok(())
-    }
-
-    async fn learn_names(&self, container_id: &str) -> anyhow::Result<()> {
-        let Some(container) = self.inspect(container_id).await? else { return Ok(()) };
-        let settings = container.network_settings.as_ref();
-        let networks = settings.and_then(|settings| settings.networks.as_ref());
-        for (network_name, attached) in networks.into_iter().flatten() {
-            let Some(id) = attached.endpoint_id.as_deref() else { continue };
-            if self.driver.state().endpoint(id).is_none() {
-                self.restore_endpoint(&container, attached).await;
-            }
-            self.driver.update_view(id, name_view(network_name, attached)).await;
-            let (names, skipped) = dns_names(&container, attached);
-            if self.driver.state().endpoint(id).is_none_or(|known| known.names == names) {
-                continue;
-            }
-            if !skipped.is_empty() {
-                let container = container.name.as_deref();
-                tracing::warn!(container, ?skipped, "ignoring names that are invalid or too many");
-            }
-            self.driver.state().update_endpoint(id, |endpoint| endpoint.names = names);
-            // The reconciliation repeats this, and reports its failure.
-            let _ = self.driver.update_lease(id).await;
-        }
-        Ok(())
-    }
-
-    /// Restores the record of a running container's endpoint from its lease, if the file was lost.
-    async fn restore_endpoint(
-        &self,
-        container: &ContainerInspectResponse,
-        attached: &EndpointSettings,
-    ) -> Option<()> {
-        let network_id = attached.network_id.as_deref()?;
-        self.driver.state().network(network_id)?;
-        let mac = parse_mac(attached.mac_address.as_deref()?)?;
-        let addresses = [&attached.ip_address, &attached.global_ipv6_address].into_iter();
-        let addresses: Vec<_> = addresses.filter_map(|text| text.as_ref()?.parse().ok()).collect();
-        let leases = self.driver.agent.leases().await.ok()?;
-        let lease = leases.into_iter().find(|lease| {
-            lease.key.container_id.starts_with(OWNER_PREFIX) && lease.addresses == addresses
-        })?;
-        let endpoint = Endpoint {
-            lease_id: lease.key.container_id,
-            addresses,
-            id: attached.endpoint_id.clone(),
-            sandbox: container.network_settings.as_ref()?.sandbox_key.as_ref().map(Into::into),
-            // It may have the route, of which Docker would reject a second copy.
-            has_multicast_route: true,
-            ..Endpoint::new(network_id, mac)
-        };
-        let location = self.driver.veths().locate_peer(&endpoint.key()).ok()?;
-        {
-            let mut state = self.driver.state();
-            let is_known =
-                state.endpoints().iter().any(|known| known.lease_id == endpoint.lease_id);
-            if is_known || location != PeerLocation::Container {
-                return None;
-            }
-            state.add_endpoint(endpoint.clone()).ok()?;
-        }
-        tracing::info!(addresses = ?endpoint.addresses, "restored an endpoint from Docker's API");
-        self.driver.start_resolver(&endpoint).await;
-        Some(())
-    }
-
-    async fn restart_containers(&self) -> anyhow::Result<()> {
-        for id in self.list_containers("status", vec!["exited".into(), "restarting".into()]).await?
-        {
-            if lock(&self.stopped).contains(&id) {
-                continue;
-            }
-            let Some(container) = self.inspect(&id).await?.filter(awaits_restart) else { continue };
-            if container.state.is_some_and(|state| state.restarting == Some(true)) {
-                // Docker has not given up yet.
-                self.driver.start_failed.store(true, Relaxed);
-                continue;
-            }
-            let name = container.name.as_deref().map(|name| name.trim_start_matches('/'));
-            match self.docker.start_container(&id, None).await {
-                Ok(_) => tracing::info!(name, "started a container whose restart had failed"),
-                Err(error) => tracing::warn!(name, "cannot start the container: {error}"),
-            }
-        }
-        Ok(())
-    }
-
-    async fn list_containers(
+    pub(crate) async fn list_containers(
         &self,
         filter: &str,
         any_of: Vec<String>,
@@ -372,7 +351,10 @@ impl Engine<'_> {
 
     /// Inspects a container. Returns `None` if it is gone or Docker cannot describe it, so that one
     /// such container does not keep the others from getting their names.
-    async fn inspect(&self, id: &str) -> anyhow::Result<Option<ContainerInspectResponse>> {
+    pub(crate) async fn inspect(
+        &self,
+        id: &str,
+    ) -> anyhow::Result<Option<ContainerInspectResponse>> {
         match if_exists(self.docker.inspect_container(id, None).await) {
             Err(
                 error @ (DockerError::DockerResponseServerError { .. }
@@ -388,7 +370,7 @@ impl Engine<'_> {
     }
 }
 
-fn if_exists<T>(result: Result<T, DockerError>) -> Result<Option<T>, DockerError> {
+pub(crate) fn if_exists<T>(result: Result<T, DockerError>) -> Result<Option<T>, DockerError> {
     match result {
         Err(DockerError::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
         result => result.map(Some),

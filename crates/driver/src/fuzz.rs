@@ -3,7 +3,8 @@
 use serde_json::{from_slice, json};
 use weft_ipam::ledger::check_network_name;
 
-use crate::container::{awaits_restart, dns_names, name_view};
+use crate::container::{awaits_restart, membership};
+use crate::directory::NetworkTraits;
 use crate::protocol::{MAC_OPTION, PoolId};
 use crate::validate;
 
@@ -20,8 +21,7 @@ pub fn request(body: &[u8]) {
     let _ = from_slice(body).map(|request| validate::address(&request));
     let _ = from_slice(body).map(|request| validate::interface(&request));
     if let (Ok(container), Ok(endpoint)) = (from_slice(body), from_slice(body)) {
-        dns_names(&container, &endpoint);
-        name_view("app", &endpoint);
+        membership(&container, "app", &endpoint, NetworkTraits::default());
         awaits_restart(&container);
     }
 }

@@ -3,14 +3,18 @@
 //! Docker calls the driver while it holds locks, and before its own API is up. So `plugin` answers
 //! from the driver's state and the agent alone, and every wait is bounded. Two background tasks
 //! repair what those calls miss: `reconcile` compares the state with the agent and the kernel, and
-//! `engine` compares it with Docker's API, from which it also learns the containers' names.
+//! `engine` compares it with Docker's API, from which `inspection` also learns the containers' names.
 
 mod agent;
 mod container;
+mod directory;
 mod driver;
 mod endpoints;
 mod engine;
 pub mod fuzz;
+mod gateway_bridge;
+mod holds;
+mod inspection;
 mod logging;
 mod networks;
 mod options;
@@ -19,6 +23,9 @@ mod plugin;
 mod podman;
 mod protocol;
 mod reconcile;
+mod requester;
+mod restarts;
+mod second_address;
 mod socket;
 mod state;
 mod systemd;

@@ -1,16 +1,23 @@
 //! Creates and deletes networks.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use ipnet::IpNet;
+use tokio::time::timeout;
 use weft_proto::api::JoinNetwork;
 
 use crate::agent::{AgentError, LOCAL_TIMEOUT};
 use crate::driver::Driver;
 use crate::protocol::CreateNetwork;
 use crate::state::{NETWORK_USER, Network};
-use crate::validate;
+use crate::{gateway_bridge, validate};
+
+/// How long a container's start waits for Docker's API, to create `docker_gwbridge`.
+const API_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a start waits for the API again. A dockerd that is starting serves it only after all starts.
+const API_CONNECT_BACKOFF: Duration = Duration::from_secs(60);
+const CREATE_BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Driver {
     pub(crate) async fn create_network(&self, request: &CreateNetwork) -> anyhow::Result<()> {
@@ -45,6 +52,28 @@ impl Driver {
             choose_subnet: subnets.is_empty(),
         };
         self.agent.join(name, NETWORK_USER, &request, timeout).await.map(|joined| joined.subnets)
+    }
+
+    /// Creates `docker_gwbridge` unless it exists. If that fails, Docker creates it without the daemon's
+    /// default options, which the driver reports later.
+    pub(crate) async fn ensure_gateway_bridge(&self) {
+        let mut last_timeout = self.gateway_bridge_lock.lock().await;
+        if gateway_bridge::exists() {
+            return;
+        }
+        let mut connection = self.docker.subscribe();
+        if last_timeout.is_none_or(|time| time.elapsed() > API_CONNECT_BACKOFF)
+            && timeout(API_CONNECT_TIMEOUT, connection.wait_for(Option::is_some)).await.is_err()
+        {
+            *last_timeout = Some(Instant::now());
+        }
+        let Some(docker) = connection.borrow().clone() else { return };
+        let result = timeout(CREATE_BRIDGE_TIMEOUT, gateway_bridge::create(&docker)).await;
+        if let Err(error) = result.context("timeout").and_then(|result| Ok(result?)) {
+            tracing::warn!(
+                "cannot create docker_gwbridge with the daemon's default options: {error:#}"
+            );
+        }
     }
 
     fn uses_network(&self, name: &str) -> bool {

@@ -75,7 +75,7 @@ async fn dispatch(driver: &Driver, call: &str, body: &[u8]) -> anyhow::Result<Op
             let request: AddressRequest = parse(body)?;
             let address = match validate::address(&request)? {
                 AddressUse::Endpoint(mac, wanted) => {
-                    driver.request_address(request.pool, mac, wanted).await?
+                    driver.request_address(&request, mac, wanted).await?
                 }
                 // A bridge with this address as its gateway gets no route for the subnet.
                 AddressUse::Reserved(address) if checks_gateway => address.into(),
@@ -108,6 +108,10 @@ async fn dispatch(driver: &Driver, call: &str, body: &[u8]) -> anyhow::Result<Op
                     json!([{"Destination": MULTICAST_ROUTE, "RouteType": CONNECTED_ROUTE}]);
             }
         }
+        // Docker 28 makes this call after it has added docker_gwbridge, and before it starts the process.
+        "NetworkDriver.EndpointOperInfo" => {
+            driver.finish_join(&parse::<EndpointRequest>(body)?.endpoint_id).await;
+        }
         "NetworkDriver.Leave" => driver.leave(&parse::<EndpointRequest>(body)?.endpoint_id).await,
         "NetworkDriver.DeleteEndpoint" => {
             let id = parse::<EndpointRequest>(body)?.endpoint_id;
@@ -116,7 +120,6 @@ async fn dispatch(driver: &Driver, call: &str, body: &[u8]) -> anyhow::Result<Op
         }
         "IpamDriver.ReleasePool"
         | "NetworkDriver.FreeNetwork"
-        | "NetworkDriver.EndpointOperInfo"
         | "NetworkDriver.ProgramExternalConnectivity"
         | "NetworkDriver.RevokeExternalConnectivity"
         | "NetworkDriver.DiscoverNew"

@@ -15,6 +15,8 @@ pub(crate) const DRIVER_NAME: &str = "weft";
 pub(crate) const DOCKER_OPTION_PREFIX: &str = "com.docker.";
 /// The option of `RequestAddress` with the endpoint's MAC.
 pub(crate) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
+/// The option of `RequestAddress` with the container's name, from Docker 29.
+pub(crate) const NAME_OPTION: &str = "com.docker.network.endpoint.name";
 /// The key of a pool's gateway.
 pub(crate) const GATEWAY_KEY: &str = "com.docker.network.gateway";
 

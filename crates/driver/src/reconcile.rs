@@ -28,6 +28,8 @@ pub(crate) async fn run(driver: Arc<Driver>) {
             // Load the fast path for an agent that is not permitted to. There is usually no request.
             let _ = weft_bpf::delegation::serve(&driver.run_dir);
             release_dead_endpoints(&driver).await;
+            // This starts and ends holds.
+            drop(driver.holds());
             let reconciled = async {
                 reconcile_users(&driver, &mut node, &mut problems).await?;
                 reconcile_leases(&driver, &mut problems).await

@@ -207,6 +207,34 @@ impl State {
         Some(changed)
     }
 
+    /// Replaces the views of the endpoints with these IDs. Returns the endpoints that have changed.
+    pub(crate) fn set_views(&mut self, mut views: BTreeMap<String, NameView>) -> Vec<Endpoint> {
+        let mut changed = Vec::new();
+        for endpoint in &mut self.endpoints {
+            let view = endpoint.id.as_ref().and_then(|id| views.remove(id));
+            if let Some(view) = view.filter(|view| *view != endpoint.view) {
+                endpoint.view = view;
+                changed.push(endpoint.clone());
+            }
+        }
+        if !changed.is_empty() {
+            log_failure(self.save_endpoints());
+        }
+        changed
+    }
+
+    /// Returns true if the network gives its containers egress traffic and published ports.
+    pub(crate) fn needs_gateway(&self, network_id: &str) -> bool {
+        self.network(network_id).is_some_and(|network| network.isolation != Isolation::Internal)
+    }
+
+    /// Returns a container's IPv4 addresses in the networks that need a gateway, the oldest first.
+    pub(crate) fn list_routed_addresses(&self, sandbox: &Path) -> Vec<IpAddr> {
+        let own = self.endpoints.iter().filter(|it| it.sandbox.as_deref() == Some(sandbox));
+        let routed = own.filter(|it| self.needs_gateway(&it.network_id));
+        routed.flat_map(|it| it.addresses.iter().copied().filter(IpAddr::is_ipv4)).collect()
+    }
+
     /// Removes the first endpoint that matches. The caller must release its lease or add it again.
     pub(crate) fn take_endpoint(
         &mut self,

@@ -26,10 +26,18 @@ const SHRINK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) enum AddressSource {
     /// Any address of the default pod network.
     Default(Family),
-    /// Any address in a part of a named network, except those in the list.
-    Range(IpNet, Vec<IpAddr>),
+    /// Any address in a part of a named network.
+    Range(IpNet, Preferences),
     /// A specific address in a named network.
     Requested(IpAddr),
+}
+
+/// The fields of a [`NetworkRequest`] that guide the choice of an address.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Preferences {
+    excluded: Vec<IpAddr>,
+    avoided: Vec<IpAddr>,
+    preferred: Option<IpAddr>,
 }
 
 /// Validates a request against its network and the addresses that the attachment already holds.
@@ -52,9 +60,9 @@ pub(crate) fn plan_addresses(
     if let Some(range) = request.range.filter(|range| !is_inside(range)) {
         return invalid(format!("the range {range} is not in the network `{name}` ({subnets})"));
     }
-    if request.excluded.len() > MAX_EXCLUDED_ADDRESSES {
+    if request.excluded.len().max(request.avoided.len()) > MAX_EXCLUDED_ADDRESSES {
         return invalid(format!(
-            "a request may exclude at most {MAX_EXCLUDED_ADDRESSES} addresses"
+            "a request may exclude or avoid at most {MAX_EXCLUDED_ADDRESSES} addresses"
         ));
     }
     for address in &request.addresses {
@@ -88,7 +96,12 @@ pub(crate) fn plan_addresses(
             }
             None => {
                 let range = request.range.filter(|range| subnet.contains(range)).unwrap_or(*subnet);
-                sources.push(AddressSource::Range(range.trunc(), request.excluded.clone()));
+                let preferences = Preferences {
+                    excluded: request.excluded.clone(),
+                    avoided: request.avoided.clone(),
+                    preferred: request.preferred.filter(|address| range.contains(address)),
+                };
+                sources.push(AddressSource::Range(range.trunc(), preferences));
             }
         }
     }
@@ -141,9 +154,9 @@ impl AddressClaims {
                 let (address, _) = self.ipam.allocate(key, family, None, metadata, timeout).await?;
                 Ok(address)
             }
-            AddressSource::Range(range, excluded) => {
+            AddressSource::Range(range, preferences) => {
                 let from_own_blocks =
-                    || async { self.lease_lowest(range, &excluded, key, metadata) };
+                    || async { self.lease_lowest(range, &preferences, key, metadata) };
                 self.acquire_until_allocated(range, timeout, from_own_blocks).await
             }
             AddressSource::Requested(address) => {
@@ -163,12 +176,12 @@ impl AddressClaims {
         }
     }
 
-    /// Leases the lowest free address of `range` from this node's blocks, unless the attachment has one of
-    /// that family.
+    /// Leases the preferred or the lowest free address of `range` from this node's blocks, unless the
+    /// attachment has one of that family.
     fn lease_lowest(
         &self,
         range: IpNet,
-        excluded: &[IpAddr],
+        Preferences { excluded, avoided, preferred }: &Preferences,
         key: &AttachmentKey,
         metadata: &LeaseMetadata,
     ) -> Result<IpAddr, BackendError> {
@@ -180,8 +193,14 @@ impl AddressClaims {
             self.consensus.status().quorum
                 && self.ledger_client.ledger().unowned_in(&range, now_ms()).is_some()
         };
-        let lowest = |use_single_blocks| self.ipam.lowest_free(range, excluded, use_single_blocks);
-        let address = lowest(false).or_else(|| lowest(true).filter(|_| !can_claim_block()));
+        let unwanted = [&excluded[..], avoided].concat();
+        let lowest =
+            |skipped, use_single_blocks| self.ipam.lowest_free(range, skipped, use_single_blocks);
+        let last_resort = || lowest(&unwanted, true).or_else(|| lowest(excluded, true));
+        let address = preferred
+            .and_then(|address| self.ipam.lowest_free(address.into(), excluded, true))
+            .or_else(|| lowest(&unwanted, false))
+            .or_else(|| last_resort().filter(|_| !can_claim_block()));
         let address = address.ok_or_else(|| {
             BackendError::NotReady(format!("none is free in {range} on this node"))
         })?;
@@ -236,7 +255,7 @@ mod tests {
     fn each_family_gets_its_requested_address_or_any() {
         let subnets = network(Isolation::Isolated).subnets;
         let requested = AddressSource::Requested("10.46.0.9".parse().unwrap());
-        let any_ipv6 = AddressSource::Range(subnets[1], Vec::new());
+        let any_ipv6 = AddressSource::Range(subnets[1], Preferences::default());
         assert_eq!(plan(None, &["10.46.0.9"], &[]).unwrap(), [requested, any_ipv6.clone()]);
         assert_eq!(plan(Some(Family::V6), &[], &["10.46.0.9"]).unwrap(), [any_ipv6]);
     }

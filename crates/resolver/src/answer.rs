@@ -56,7 +56,9 @@ pub(crate) fn answer(
         .into_iter()
         .chain(compatible)
         .filter(|_| is_local)
-        .find_map(|name| find_addresses(zone, networks, name, question.query_type, rng))
+        .find_map(|bare| {
+            select_addresses(zone.find(bare, &name, networks), question.query_type, rng)
+        })
         .or_else(|| find_pointer(zone, networks, question));
     let (code, data) = match found {
         Some(data) => (ResponseCode::NoError, data),
@@ -120,10 +122,8 @@ fn format_name(name: &Name) -> Option<String> {
 
 /// Returns the addresses from the first network that has any of this type. A name that exists without
 /// them yields an empty list, because musl gives up on all types after an NXDOMAIN.
-fn find_addresses(
-    zone: &Zone,
-    networks: &Networks,
-    name: &str,
+fn select_addresses<'a>(
+    matches: impl Iterator<Item = &'a [IpAddr]>,
     kind: RecordType,
     rng: &mut impl Rng,
 ) -> Option<Vec<RData>> {
@@ -132,7 +132,7 @@ fn find_addresses(
         RecordType::AAAA => address.is_ipv6(),
         other => other == RecordType::ANY,
     };
-    let mut matches = zone.find(name, networks).peekable();
+    let mut matches = matches.peekable();
     matches.peek()?;
     let mut addresses = matches
         .map(|addresses| Vec::from_iter(addresses.iter().copied().filter(is_wanted)))

@@ -23,7 +23,8 @@ pub fn query(bytes: &[u8]) {
     let mut zone = Zone::default();
     zone.extend(vec![record([10, 40, 0, 2], "app"), record(HIDDEN_ADDRESS, "other")]);
     let links = [("sql".to_owned(), "db".to_owned())].into();
-    let networks = [("app".to_owned(), NameView { domain: Some("shop".to_owned()), links })].into();
+    let view = NameView { domain: Some("shop".to_owned()), links, ..NameView::default() };
+    let networks = [("app".to_owned(), view)].into();
     is_zone_transfer(bytes);
     let response = answer(&zone, &networks, bytes, Transport::Udp, &mut StdRng::seed_from_u64(1));
     for response in response.into_iter().chain(server_failure(bytes)) {

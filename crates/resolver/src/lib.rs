@@ -13,6 +13,7 @@ mod answer;
 mod follower;
 pub mod fuzz;
 mod handover;
+mod interfaces;
 mod namespace;
 mod redirect;
 mod server;
@@ -34,6 +35,8 @@ use weft_proto::api::dns::MAX_INTERCEPTED_SERVERS;
 pub use weft_proto::api::dns::ResolverEndpoint as Endpoint;
 
 pub use crate::handover::Descriptors;
+pub use crate::interfaces::{InterfaceKind, list_interfaces};
+pub use crate::namespace::Namespace;
 use crate::supervisor::{Command, Supervisor};
 
 /// How long a container's start or stop waits for the resolver, which then completes the command later.

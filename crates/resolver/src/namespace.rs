@@ -52,12 +52,22 @@ impl HostNamespace {
 }
 
 /// A container's network namespace, which this value keeps alive.
-pub(crate) struct Namespace {
+pub struct Namespace {
     file: File,
     host: Arc<HostNamespace>,
 }
 
 impl Namespace {
+    /// Opens the namespace at `path`. Returns `None` if none is mounted there. The calling thread must be in
+    /// the host's namespace.
+    pub fn open_mounted(path: &Path) -> io::Result<Option<Self>> {
+        let host = HostNamespace::open()?;
+        match host.inspect(path)? {
+            Mount::Mounted(id) => Self::open(host, path, id),
+            Mount::Missing | Mount::Placeholder => Ok(None),
+        }
+    }
+
     /// Opens the namespace `id`. Returns `None` if it is no longer at `path`.
     pub(crate) fn open(
         host: Arc<HostNamespace>,
@@ -73,7 +83,7 @@ impl Namespace {
     }
 
     /// Runs `action` with the calling thread in this namespace.
-    pub(crate) fn enter<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub fn enter<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         setns(&self.file, CloneFlags::CLONE_NEWNET)?;
         let result = action();
         setns(&self.host.file, CloneFlags::CLONE_NEWNET)?;

@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use weft_nftables::layout::signals::RESOLVER_MARK;
 
 use crate::answer::{Transport, answer, is_zone_transfer, server_failure};
+use crate::interfaces::{InterfaceKind, list_interfaces};
 use crate::namespace::Namespace;
 use crate::redirect::Listeners;
 use crate::zone::{Networks, Zone};
@@ -25,6 +26,8 @@ const MAX_PENDING_QUERIES: usize = 256;
 const MAX_CONNECTIONS: usize = 32;
 /// How long the container's server may take to respond. Clients give up sooner.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a query waits for the engine to describe the container. glibc repeats a query after 5 s.
+const PENDING_VIEW_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a TCP client may take to send its next query, or to read a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a socket has failed, for example for lack of file descriptors.
@@ -60,6 +63,27 @@ impl Client {
         answer(zone.as_ref()?, &networks, query, transport, &mut rand::rng())
     }
 
+    /// Returns true if the container is in another driver's network, whose names and position are not known
+    /// yet. A name in a weft network might then wrongly replace one of them.
+    fn is_order_unknown(&self) -> bool {
+        let is_foreign = |(kind, _): &(InterfaceKind, _)| *kind == InterfaceKind::Foreign;
+        has_pending_view(&self.networks.borrow())
+            && list_interfaces(&self.namespace).is_ok_and(|all| all.iter().any(is_foreign))
+    }
+
+    /// Like [`Self::answer`], but first waits until the order of the container's networks is known. If that
+    /// takes too long, the container's own server must answer.
+    async fn answer_in_order(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let response = self.answer(query, transport)?;
+        if !self.is_order_unknown() {
+            return Some(response);
+        }
+        let mut networks = self.networks.clone();
+        let known = networks.wait_for(|networks| !has_pending_view(networks));
+        timeout(PENDING_VIEW_TIMEOUT, known).await.ok()?.ok()?;
+        self.answer(query, transport)
+    }
+
     /// Creates a socket whose packets the rules do not redirect.
     fn upstream_socket(&self, server: SocketAddr, kind: SockType) -> io::Result<OwnedFd> {
         let socket = self.namespace.socket(server, kind)?;
@@ -79,11 +103,20 @@ impl Client {
                 continue;
             };
             while pending.try_join_next().is_some() {}
-            let response = match self.answer(&query, Transport::Udp) {
+            let response = self.answer(&query, Transport::Udp);
+            let must_wait = response.is_some() && self.is_order_unknown();
+            let response = match response.filter(|_| !must_wait) {
                 None if pending.len() < MAX_PENDING_QUERIES => {
                     let (client, socket, query) = (self.clone(), socket.clone(), query.clone());
                     pending.spawn(async move {
-                        if let Some(response) = client.forward_udp(&query, server).await {
+                        let mut response = None;
+                        if must_wait {
+                            response = client.answer_in_order(&query, Transport::Udp).await;
+                        }
+                        if response.is_none() {
+                            response = client.forward_udp(&query, server).await;
+                        }
+                        if let Some(response) = response {
                             let _ = socket.send_to(&response, sender).await;
                         }
                     });
@@ -144,7 +177,7 @@ impl Client {
         stream.set_nodelay(true)?;
         loop {
             let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
-            if let Some(response) = self.answer(&query, Transport::Tcp) {
+            if let Some(response) = self.answer_in_order(&query, Transport::Tcp).await {
                 write_message(&mut stream, &response).await?;
                 tokio::task::yield_now().await;
                 continue;
@@ -174,6 +207,10 @@ impl Client {
         let response = read_message(&mut upstream).await?;
         Ok((upstream, response))
     }
+}
+
+fn has_pending_view(networks: &Networks) -> bool {
+    networks.values().any(|view| view.is_pending)
 }
 
 async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {

@@ -203,9 +203,10 @@ impl Supervisor {
                     wanted.endpoint_ids.push(endpoint_id.clone());
                     // Two Docker networks of a container may be one weft network.
                     let Endpoint { network, view, .. } = entry.endpoint.clone();
-                    let merged = wanted.networks.entry(network).or_default();
-                    merged.links.extend(view.links);
-                    merged.domain = merged.domain.take().or(view.domain);
+                    match wanted.networks.get_mut(&network) {
+                        Some(known) => known.merge(view),
+                        None => drop(wanted.networks.insert(network, view)),
+                    }
                     wanted.servers.extend(entry.endpoint.servers.iter().map(IpAddr::to_canonical));
                     None
                 }

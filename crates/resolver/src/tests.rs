@@ -62,7 +62,7 @@ fn query(name: &str, kind: RecordType) -> Message {
 fn respond(zone: &Zone, query: &[u8], transport: Transport, seed: u64) -> Option<Vec<u8>> {
     let links = [("api", "web"), ("cache", "shop_db_1"), ("hidden", "gone")];
     let links = links.map(|(alias, name)| (alias.into(), name.into())).into();
-    let view = NameView { domain: Some("app_default".into()), links };
+    let view = NameView { domain: Some("app_default".into()), links, ..NameView::default() };
     let networks = [("App".to_owned(), view), ("back.end".to_owned(), NameView::default())].into();
     answer(zone, &networks, query, transport, &mut StdRng::seed_from_u64(seed))
 }
@@ -166,8 +166,23 @@ fn an_unknown_edns_version_is_rejected() {
 fn networks_are_tried_in_the_order_of_the_engines_names() {
     let view = NameView { domain: Some("front".into()), ..NameView::default() };
     let networks = [("App".to_owned(), view), ("back.end".to_owned(), NameView::default())].into();
-    let found = format!("{:?}", Vec::from_iter(sample_zone().find("db", &networks)));
+    let found = format!("{:?}", Vec::from_iter(sample_zone().find("db", "db", &networks)));
     assert_eq!(found, "[[10.41.0.2], [10.40.0.2]]");
+}
+
+#[test]
+fn a_name_in_an_earlier_bridge_hides_only_the_plain_name_in_later_networks() {
+    let behind_bridge =
+        NameView { position: 2, shadowed_names: ["db".to_owned()].into(), ..NameView::default() };
+    let mut networks = BTreeMap::from([("App".to_owned(), behind_bridge)]);
+    let find = |query, networks: &BTreeMap<_, _>| {
+        format!("{:?}", Vec::from_iter(sample_zone().find("db", query, networks)))
+    };
+    assert_eq!(find("db", &networks), "[]");
+    assert_eq!(find("db.weave.local", &networks), "[[10.40.0.2]]");
+    networks.insert("back.end".to_owned(), NameView::default());
+    assert_eq!(find("db", &networks), "[[10.41.0.2]]");
+    assert_eq!(find("db.weave.local", &networks), "[[10.41.0.2], [10.40.0.2]]");
 }
 
 #[test]
@@ -229,7 +244,7 @@ proptest! {
         for name in ["a", "b", "c"].map(str::to_owned) {
             let holders = model.iter().filter(|(_, names)| names.contains(&name));
             let expected = Vec::from_iter(holders.map(|(address, _)| *address));
-            let found = zone.find(&name, &networks).next().map(|addresses| {
+            let found = zone.find(&name, &name, &networks).next().map(|addresses| {
                 let mut sorted = addresses.to_vec();
                 sorted.sort();
                 sorted

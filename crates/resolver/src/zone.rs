@@ -52,15 +52,24 @@ impl Zone {
 
     /// Returns the addresses of `NAME` or `NAME.NETWORK` in each of `networks` that has it. As in Docker, the
     /// alias of a link comes first, and hides that name in its network. `name` must be in lowercase.
+    ///
+    /// `query` is `name` with any suffix that the client has used. A network is skipped if the engine would
+    /// find `query` in an earlier network of another driver.
     pub(crate) fn find<'a>(
         &'a self,
         name: &'a str,
+        query: &'a str,
         networks: &'a Networks,
     ) -> impl Iterator<Item = &'a [IpAddr]> {
         let find_in_each = move |is_link: bool| {
-            // Docker tries the networks in the order of its own names for them.
             let mut ordered = Vec::from_iter(networks);
-            ordered.sort_by_key(|&(network, view)| view.domain.as_ref().unwrap_or(network));
+            ordered.retain(|(_, view)| {
+                let shadowed = if is_link { &view.shadowed_links } else { &view.shadowed_names };
+                !shadowed.contains(query)
+            });
+            ordered.sort_by_key(|&(network, view)| {
+                (view.position, view.domain.as_ref().unwrap_or(network))
+            });
             ordered.into_iter().filter_map(move |(network, view)| {
                 let names = self.index.get(network)?;
                 let domains = [network].into_iter().chain(&view.domain);

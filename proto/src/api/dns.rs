@@ -1,6 +1,6 @@
 //! The DNS names of containers, as the agent serves them to the resolver.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -84,4 +84,26 @@ pub struct NameView {
     pub domain: Option<String>,
     /// Maps the alias of each link to the name that it stands for, both in lowercase.
     pub links: BTreeMap<String, String>,
+    /// The network's position in the order in which the engine searches the container's networks.
+    pub position: usize,
+    /// The names that the engine finds in another driver's network, before those of this network.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub shadowed_names: BTreeSet<String>,
+    /// The aliases of the container's links in the other drivers' networks that precede this one.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub shadowed_links: BTreeSet<String>,
+    /// True until the engine has described the container.
+    pub is_pending: bool,
+}
+
+impl NameView {
+    /// Adds the view of another of the engine's networks that is the same weft network.
+    pub fn merge(&mut self, mut other: Self) {
+        if other.position < self.position {
+            std::mem::swap(self, &mut other);
+        }
+        self.links.append(&mut other.links);
+        self.domain = self.domain.take().or(other.domain);
+        self.is_pending |= other.is_pending;
+    }
 }

@@ -106,6 +106,12 @@ pub struct NetworkRequest {
     /// Addresses that the agent must not choose.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub excluded: Vec<IpAddr>,
+    /// Addresses that the agent chooses only if it has no other, and can claim no block.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub avoided: Vec<IpAddr>,
+    /// An address that the agent chooses if it is free in one of this node's blocks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferred: Option<IpAddr>,
     /// MAC address of the container's interface. The default is derived from its first address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,

@@ -107,6 +107,7 @@ reasons! {
         ConntrackFull,
         DataPath [LoggedWhenFound],
         Detour [LoggedWhenFound],
+        DockerBridgeDiffers,
         DockerUnfiltered,
         EgressGatewayMissing,
         EgressIpBlocked,

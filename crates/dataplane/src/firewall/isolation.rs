@@ -11,7 +11,7 @@ use weft_netlink::codec::ifname;
 use weft_netlink::uapi::{NF_DROP, NFT_RETURN};
 use weft_nftables::expr::{REG, Rule};
 use weft_proto::Family;
-use weft_proto::names::{BRIDGE, POD_GROUP};
+use weft_proto::names::{BRIDGE, DOCKER_GATEWAY_BRIDGE, POD_GROUP};
 
 use super::egress::FIRST_UNPRIVILEGED_PORT;
 use super::spec::{AddRule, ElementKey};
@@ -22,8 +22,6 @@ const CHAIN: &str = "isolation";
 const FOREIGN_SOURCE_CHAIN: &str = "isolation-source";
 /// The host-side veths of the attachments that may not leave their network.
 const CONFINED_SET: &str = "confined";
-/// The bridge on which Docker gives its containers a second interface, with their default route.
-const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Adds the isolation rules. They must precede the rules that select packets for the fast path.
 pub(crate) fn add_rules(

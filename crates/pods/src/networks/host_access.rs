@@ -12,7 +12,7 @@ use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::ADD_TIMEOUT;
 
 use super::Networks;
-use crate::network_addresses::AddressSource;
+use crate::network_addresses::{AddressSource, Preferences};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -34,7 +34,7 @@ impl Networks {
         };
         let (key, metadata) = (host_key(name), LeaseMetadata::default());
         for subnet in &network.subnets {
-            let source = AddressSource::Range(*subnet, Vec::new());
+            let source = AddressSource::Range(*subnet, Preferences::default());
             self.claims.lease_from(source, &key, &metadata, ADD_TIMEOUT).await?;
         }
         self.publisher.apply_intent().await

@@ -76,7 +76,12 @@ impl Networks {
             }
         };
         let is_chosen = request.choose_subnet && existing.is_none();
-        let families: Vec<Family> = subnets.iter().map(Family::of_net).collect();
+        // Suggest replacements for the subnets outside the pod CIDR, if there are any.
+        let is_outside = |it: &&IpNet| !ledger.ranges().iter().any(|range| range.contains(*it));
+        let mut families = Vec::from_iter(subnets.iter().filter(is_outside).map(Family::of_net));
+        if families.is_empty() {
+            families.extend(subnets.iter().map(Family::of_net));
+        }
         let growth = suggest_growth(ledger.ranges(), &subnets).filter(|_| existing.is_none());
         let check = |outcome: Outcome| match outcome {
             Outcome::Rejected(Rejection::Bad(why)) => Err(BackendError::BadRequest(why)),
