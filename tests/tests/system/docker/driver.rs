@@ -1,9 +1,11 @@
 //! Tests of the network and IPAM driver, through Docker's own commands.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 
 use anyhow::{Context, bail, ensure};
+use weft_lab::netns::Netns;
 use weft_proto::api::NetworkInfo;
 use weft_tests::engines::{DOCKERD, DRIVER, Docker, Host, IMAGE, SiteDns};
 use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
@@ -51,6 +53,30 @@ pub(super) fn expect_error(result: Result<String>, text: &str) -> Result {
     }
 }
 
+/// Connects from a network namespace, and returns the hostname with which a container answers.
+pub(super) fn ask_from(netns: &Netns, server: SocketAddr) -> Result<String> {
+    let stream = netns.run(|| TcpStream::connect_timeout(&server, WAIT_TIMEOUT))??;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    Ok(std::io::read_to_string(stream)?.trim().to_owned())
+}
+
+/// Returns the IPv4 addresses that a container sees on its interfaces.
+pub(super) fn visible_addresses(host: &Host, container: &str) -> Result<BTreeSet<IpAddr>> {
+    let list = host
+        .container_netns(container)?
+        .exec(&["ip", "-o", "-4", "address", "show", "scope", "global"])?;
+    Ok(list
+        .split([' ', '/'])
+        .filter_map(|word| word.parse().ok())
+        .filter(is_host_address)
+        .collect())
+}
+
+/// Returns false for the broadcast addresses of the tests' subnets.
+fn is_host_address(address: &IpAddr) -> bool {
+    !address.to_string().ends_with(".255")
+}
+
 /// Echoes 1000 bytes one by one between two containers, and checks that most packets bypass the
 /// client node's netfilter hooks. Returns the open connection.
 fn expect_fast_path(node: &Node, host: &Host, client: &str, to: SocketAddr) -> Result<TcpStream> {
@@ -96,10 +122,7 @@ fn a_compose_application_spans_two_hosts() -> Result {
     ensure!(!routes.contains("default"), "an internal network has a way out: {routes}");
     ensure!(two.sh("docker port shop-proxy-1 7")?.starts_with("0.0.0.0:"));
     let published = SocketAddr::new(cluster.node(2).plan.address, 8080);
-    let outside =
-        cluster.underlay().run(|| TcpStream::connect_timeout(&published, WAIT_TIMEOUT))??;
-    outside.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    assert_eq!(std::io::read_to_string(outside)?.trim(), "proxy");
+    assert_eq!(ask_from(&cluster.underlay(), published)?, "proxy");
 
     let stream = expect_fast_path(cluster.node(1), &one, "shop-api-1", SocketAddr::new(db, 7))?;
     let flows = one.sh("/usr/lib/weft/agent flows -o json")?;

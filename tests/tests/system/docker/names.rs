@@ -68,3 +68,32 @@ fn aliases_and_replicas_resolve_across_hosts_and_other_names_need_no_weft() -> R
     one.start_driver()?;
     wait_replicas(&[&local[..], &remote[..1]].concat()).map(drop)
 }
+
+#[test]
+fn a_name_on_an_earlier_bridge_is_never_replaced_by_one_in_a_weft_network() -> Result {
+    let cluster = Cluster::builder().nodes(2).start()?;
+    let [one, two] = Host::start_all(&cluster)?;
+    for host in [&one, &two] {
+        host.create_network("proxy", "10.46.0.0/24", &[])?;
+    }
+    one.sh("docker network create blog; docker network create wiki")?;
+    one.run("own-db", &["--network", "blog", "--network-alias", "db"])?;
+    one.sh("docker network connect --alias db wiki own-db")?;
+    two.run("foreign-db", &["--network", "proxy", "--network-alias", "db"])?;
+    one.run("witness", &["--network", "proxy"])?;
+    one.wait_answer("witness", "db", 80, "foreign-db")?;
+
+    // The application's first instruction looks the name up.
+    let ask_at_start = |bridge: &str, name: &str| {
+        one.sh(&format!(
+            "docker create --name app --network {bridge} {IMAGE} \
+                 sh -c \"nc -w 3 {name} 80 -e sh -c 'cat >&3' 3>&1\" >/dev/null
+             docker network connect proxy app; docker start -a app; docker rm app >/dev/null"
+        ))
+    };
+    assert_eq!(ask_at_start("blog", "db")?, "own-db");
+    assert_eq!(ask_at_start("blog", "db.proxy")?, "foreign-db");
+    // As with two bridges, `proxy` precedes `wiki`.
+    assert_eq!(ask_at_start("wiki", "db")?, "foreign-db");
+    Ok(())
+}

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use weft_proto::Family;
 use weft_tests::engines::{ENGINE_TIMEOUT, Host, IMAGE};
 use weft_tests::stream::SteadyStream;
@@ -18,12 +18,13 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(5);
 const ALWAYS: [&str; 4] = ["--network", "app", "--restart", "always"];
 
 /// Returns the contents of the code blocks of one language in the manual's quick start.
-fn quick_start_blocks(language: &str) -> Result<String> {
+fn quick_start_blocks(language: &str) -> Result<Vec<String>> {
     let page = manifest::read("docs/docker.md")?;
     let (_, rest) = page.split_once("## Quick start\n").context("no quick start")?;
     let section = rest.split("\n## ").next().unwrap_or_default();
     let fence = format!("```{language}\n");
-    Ok(section.split(&fence).skip(1).filter_map(|block| block.split("```").next()).collect())
+    let blocks = section.split(&fence).skip(1).filter_map(|block| block.split("```").next());
+    Ok(blocks.map(str::to_owned).collect())
 }
 
 #[test]
@@ -33,33 +34,35 @@ fn the_quick_start_connects_a_compose_application_to_its_database() -> Result {
         Some((indent, _)) => format!("{indent}image: {IMAGE}\n"),
         None => format!("{line}\n"),
     };
-    let compose_file: String = quick_start_blocks("yaml")?.lines().map(local_image).collect();
-    let mut commands = quick_start_blocks("sh")?.replace("./weft_VERSION_amd64.deb", PACKAGE);
+    let compose_file: String =
+        quick_start_blocks("yaml")?.concat().lines().map(local_image).collect();
+    let mut blocks = quick_start_blocks("sh")?;
     for (node, host) in cluster.nodes().iter().zip(&hosts) {
         host.write("/root/compose.yaml", &compose_file)?;
-        let example = format!("192.0.2.{}", node.plan.number);
-        commands = commands.replace(&example, &node.plan.address.to_string());
-    }
-    let ssh = format!("ssh {} ", cluster.node(1).plan.address);
-    let mut counts = [0; 2];
-    for line in commands.lines() {
-        let (command, comment) = line.split_once(" #").unwrap_or((line, "host1 host2"));
-        for (index, host) in hosts.iter().enumerate() {
-            if !comment.contains(&format!("host{}", index + 1)) {
-                continue;
-            }
-            counts[index] += 1;
-            if let Some(pipeline) = command.strip_prefix(&ssh) {
-                let (remote, local) = pipeline.split_once('|').context("ssh without a pipe")?;
-                hosts[0].sh(&format!("{remote} >/tmp/piped"))?;
-                fs::copy(hosts[0].path("/tmp/piped")?, host.path("/tmp/piped")?)?;
-                host.sh(&format!("{local} </tmp/piped"))?;
-            } else {
-                host.sh(&format!("cd; {command}"))?;
-            }
+        let example = format!("192.168.1.{}", node.plan.number);
+        for block in &mut blocks {
+            *block = block.replace(&example, &node.plan.address.to_string());
+            *block = block.replace("./weft_VERSION_amd64.deb", PACKAGE);
         }
     }
-    ensure!(counts.iter().all(|count| *count <= MAX_COMMANDS_PER_HOST), "{counts:?}");
+    let [first, second, compose] = &blocks[..] else { bail!("unexpected code blocks: {blocks:?}") };
+    for block in [first, second] {
+        // Each host also runs one command of Compose.
+        ensure!(block.lines().count() < MAX_COMMANDS_PER_HOST, "{block}");
+    }
+    hosts[0].sh(first)?;
+
+    ensure!(hosts[1].sh(&format!("ssh() {{ return 255; }}; {second}")).is_err());
+    ensure!(hosts[1].sh("systemctl is-active weft").is_err(), "weft has started without the files");
+    let ssh = format!("ssh {} ", cluster.node(1).plan.address);
+    let remote = second.split_once(&ssh).and_then(|(_, pipeline)| pipeline.split_once('|'));
+    hosts[0].sh(&format!("{} >/tmp/piped", remote.context("no ssh with a pipe")?.0))?;
+    fs::copy(hosts[0].path("/tmp/piped")?, hosts[1].path("/tmp/piped")?)?;
+    hosts[1].sh(&format!("ssh() {{ cat /tmp/piped; }}; {second}"))?;
+    for (host, line) in hosts.iter().zip(compose.lines()) {
+        ensure!(line.ends_with(&host.name().replace('n', "# host")), "{line}");
+        host.sh(&format!("cd; {line}"))?;
+    }
 
     let database = hosts[1].inspect("shop-db-1", "{{.Config.Hostname}}")?;
     hosts[0].wait_answer("shop-web-1", "db", 80, &database)?;
@@ -68,7 +71,21 @@ fn the_quick_start_connects_a_compose_application_to_its_database() -> Result {
     }
     check_lookups_during_an_upgrade(&hosts[0])?;
     check_shared_log_settings(&hosts[1])?;
-    check_renamed_host(&hosts[0], &database)
+    check_renamed_host(&hosts[0], &database)?;
+    check_that_dockerd_stays_stopped(&hosts[0])
+}
+
+/// A request of the driver would wait in `docker.socket`, which then starts dockerd again.
+fn check_that_dockerd_stays_stopped(host: &Host) -> Result {
+    host.sh("systemctl stop docker.service")?;
+    let state = host
+        .sh("systemctl show --value -p ActiveState docker.service; ss -Hxl src /run/docker.sock")?;
+    let words = Vec::from_iter(state.split_whitespace());
+    ensure!(
+        matches!(words[..], ["inactive", _, "LISTEN", "0", ..]),
+        "dockerd is requested: {state}"
+    );
+    Ok(())
 }
 
 /// Reinstalls the package, while `shop-web-1` keeps resolving a name on the other host.
@@ -95,7 +112,9 @@ fn check_lookups_during_an_upgrade(host: &Host) -> Result {
     // systemd must not keep the sockets of a driver that has stopped for good.
     host.sh("systemctl stop weft-driver.socket weft-driver")?;
     let tables = || host.container_netns("shop-web-1")?.exec(&["nft", "list", "tables"]);
-    wait_until("Docker's DNS to take over", ENGINE_TIMEOUT, || Ok(!tables()?.contains("weft")))?;
+    wait_until("Docker's DNS to take over", ENGINE_TIMEOUT, || {
+        Ok(!tables()?.contains("weft-resolver"))
+    })?;
     host.sh("systemctl start weft-driver").map(drop)
 }
 
