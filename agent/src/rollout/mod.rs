@@ -27,6 +27,7 @@ use weft_proto::names::fnv64;
 use self::switches::{SWITCHES, Switch};
 
 const RECORD_FILE: &str = "rollout.json";
+const MTU_CHECK: &str = "mtu";
 /// How long a check must fail or be absent before that counts. This agent or a peer may just have started.
 const SETTLING_PERIOD: Duration = Duration::from_secs(15);
 /// How many times per interval the gate is updated while it waits for checks to pass.
@@ -80,10 +81,10 @@ struct Gate {
     record: Record,
     /// The names of the settings that differ from the previous record.
     changed: BTreeSet<String>,
-    /// The checks that passed before that change.
-    required: BTreeSet<String>,
-    /// Those of them that have not passed since, or that have failed again while the gate was closed.
+    /// The checks that have not passed since that change.
     awaited: BTreeSet<String>,
+    /// True if the MTU check passed before that change.
+    requires_mtu: bool,
     /// The variables that have vanished, each with the value that turns its feature off. Only a restart clears them.
     vanished: BTreeMap<&'static str, &'static str>,
     /// The uptime at which an awaited check was last seen failing.
@@ -119,7 +120,7 @@ impl Gate {
             },
             vanished,
             changed,
-            required: awaited.clone(),
+            requires_mtu: awaited.contains(MTU_CHECK),
             awaited,
             last_failure: Duration::ZERO,
             last_passed: BTreeMap::new(),
@@ -129,10 +130,9 @@ impl Gate {
     /// Returns the record to store, unless the gate is still closed.
     fn update(&mut self, checks: &Checks, uptime: Duration) -> Option<&Record> {
         let passes = |name: &String| checks.get(name) == Some(&true);
-        if !self.awaited.is_empty() {
-            // A check may pass at first, as the MTU's does until a peer has been probed.
-            let failing = self.required.iter().filter(|name| checks.get(*name) == Some(&false));
-            self.awaited.extend(failing.cloned());
+        // Any MTU passes until a peer has been probed, so a failure counts for as long as the gate is closed.
+        if self.requires_mtu && !self.awaited.is_empty() && checks.get(MTU_CHECK) == Some(&false) {
+            self.awaited.insert(MTU_CHECK.to_owned());
         }
         self.awaited.retain(|name| !passes(name));
         if self.awaited.iter().any(|name| checks.contains_key(name)) {
@@ -166,7 +166,7 @@ fn list_checks(status: &Status, has_reached_api_server: bool, has_peers: bool) -
         add("tunnel", members.iter().any(|member| member.overlay_ok == Some(true)));
     }
     // Probes use the smaller MTU of two nodes, so they do not notice a wrong one on the first node.
-    add("mtu", status.conditions.iter().all(|it| it.reason != Reason::MtuTooLarge));
+    add(MTU_CHECK, status.conditions.iter().all(|it| it.reason != Reason::MtuTooLarge));
     for result in status.canary.iter().flat_map(|canary| &canary.results) {
         if result.state != CheckState::Untested {
             add(&result.check.to_string(), result.state == CheckState::Verified);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_fails_while_the_gate_is_closed_is_awaited_again() {
+    fn an_mtu_that_fails_while_the_gate_is_closed_is_awaited_again() {
         let mut first = start(&Record::default(), 1);
         let record = update(&mut first, 1, &[("mtu", true), ("tunnel", true)]).unwrap();
         let gate = &mut start(&record, 2);
