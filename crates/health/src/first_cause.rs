@@ -12,7 +12,10 @@ pub(crate) fn refer_to_first_cause(all: &mut [Condition], is_isolated: bool) {
     if let Some(hint) =
         all.iter().find(|it| is_failing(it, PodPath::Offload)).map(|it| it.hint.clone())
     {
-        for condition in all.iter_mut().filter(|it| it.reason == Reason::DataPath) {
+        // Offload cannot explain that only large probes are lost, because a probe is a single packet.
+        let may_follow =
+            |it: &&mut Condition| it.reason == Reason::DataPath && !it.hint.contains("MTU");
+        for condition in all.iter_mut().filter(may_follow) {
             condition.hint.clone_from(&hint);
         }
     }
