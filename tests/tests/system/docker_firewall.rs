@@ -112,12 +112,13 @@ impl DockerHost {
         Ok(())
     }
 
-    /// Checks that a rule in DOCKER-USER applies to a pod's connections to the container.
+    /// Checks that a rule in DOCKER-USER applies to a pod's connections, to the container as to another pod.
     fn check_user_chain(&self) -> Result {
         self.iptables("-I DOCKER-USER -s 10.32.0.0/12 -j DROP")?;
         wait_reachable(&self.pods[0].netns(), PUBLISHED.parse()?, false)?;
-        wait_reachable(&self.pods[0].netns(), self.pods[1].address(), true)?;
-        self.iptables("-F DOCKER-USER").map(drop)
+        wait_reachable(&self.pods[0].netns(), self.pods[1].address(), false)?;
+        self.iptables("-F DOCKER-USER")?;
+        wait_reachable(&self.pods[0].netns(), self.pods[1].address(), true)
     }
 
     fn wait_rule(&self, text: &str, is_present: bool) -> Result {

@@ -150,6 +150,9 @@ fn a_vpn_route_for_the_lan_is_named_and_no_hint_removes_a_node() -> Result {
     let cluster = Cluster::builder().nodes(3).kubernetes().start()?;
     let node = cluster.node(1);
     wait_verified(node, 17)?;
+    wait_until("three voters", CONDITION_TIMEOUT, || {
+        Ok(node.status()?.consensus.voters.len() == 3)
+    })?;
     let routes = [2, 3]
         .map(|it| format!("ip route add {} dev vpn0 table 52", cluster.node(it).plan.address));
     let script = format!(

@@ -388,7 +388,10 @@ fn flows_survive_agent_restarts() -> Result {
         wait_echoes("streams without an agent", 200)?;
         cluster.node_mut(1).spec_mut().env.push(("FAST_PATH".to_owned(), mode.to_owned()));
         cluster.node_mut(1).restart()?;
-        ensure!(is_fast_path_on(cluster.node(1))? == (mode == "auto"), "{mode}");
+        // Readiness does not wait for the programs.
+        wait_until(&format!("FAST_PATH={mode} to apply"), WAIT_TIMEOUT, || {
+            Ok(is_fast_path_on(cluster.node(1))? == (mode == "auto"))
+        })?;
         wait_echoes("streams with the restarted agent", 200)?;
         let filters =
             cluster.node(1).exec(&["tc", "filter", "show", "dev", "weft-vx", "ingress"])?;

@@ -210,6 +210,7 @@ fn objects_that_need_the_load_balancer_are_reported_while_it_is_off() -> Result 
     let node = cluster.node_mut(1);
     node.terminate()?;
     node.spec_mut().env.retain(|(name, _)| name != "LOAD_BALANCER_RANGE");
+    node.spec_mut().env.push(("LOAD_BALANCER".to_owned(), "off".to_owned()));
     node.restart()?;
     wait_message(node, &Reason::LoadBalancerOff, "EgressIP billing")?;
     wait_ipv4_source(&selected, N1_IP)?;
