@@ -100,7 +100,8 @@ impl Bridges {
         self.unguarded.retain(|bridge| needs_guards && self.all.contains(bridge));
     }
 
-    /// Returns the commands that accept pod traffic in FORWARD, except that of Docker's bridges.
+    /// Returns the commands that accept pod traffic in FORWARD, except that of Docker's bridges and
+    /// what [`USER_CHAIN`] drops.
     pub(super) fn accept_commands(&self, tool: &str) -> String {
         let mut commands = Vec::new();
         let target = if self.all.is_empty() { "ACCEPT" } else { HINT_CHAIN };
@@ -114,6 +115,8 @@ impl Bridges {
                         .map(|side| format!("{tool} -A {HINT_CHAIN} {side} {bridge} -j RETURN")),
                 );
             }
+            // The rules below precede Docker's own jump. Older versions have no such chain for IPv6.
+            commands.push(format!("({tool} -A {HINT_CHAIN} -j {USER_CHAIN} 2>/dev/null || true)"));
             commands.push(format!("{tool} -A {HINT_CHAIN} -j ACCEPT"));
         }
         commands.extend(
