@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use nix::unistd::geteuid;
 use weft_api::Token;
+use weft_api::backend::StatusBackend;
 use weft_cluster::identity::{node_key, session};
 use weft_cluster::state_dir::{self, owner};
 use weft_config::{Config, ServiceProxyMode};
@@ -256,6 +257,8 @@ async fn serve(mut config: Config) -> Result<StopReason> {
         Some(ended) = running.tasks.join_next() => Err(ended),
     };
     tracing::info!("stopping; the data plane is left in place");
+    // A feature may have come into use since the last periodic update.
+    running.reporter.rollout.update(&running.reporter.status()).await;
     running.tasks.abort_all();
     fast_path.retire_connections();
     running.policy.flush_policy_cache();

@@ -204,7 +204,8 @@ pub(crate) struct RolloutGate {
     kube: Option<Kube>,
     consensus: ConsensusHandle,
     gate: Mutex<Gate>,
-    stored: Mutex<Record>,
+    /// The content of the file. The lock is held while the file is written.
+    stored: tokio::sync::Mutex<Record>,
 }
 
 impl RolloutGate {
@@ -234,7 +235,7 @@ impl RolloutGate {
             kube,
             consensus,
             gate,
-            stored: Mutex::new(stored),
+            stored: tokio::sync::Mutex::new(stored),
         }
     }
 
@@ -286,7 +287,7 @@ impl RolloutGate {
     }
 
     /// Updates the gate from a status, and stores the record if it has changed.
-    async fn update(&self, status: &Status) {
+    pub(crate) async fn update(&self, status: &Status) {
         let has_reached_api_server =
             self.kube.as_ref().is_some_and(Kube::has_reached_configured_server);
         // The status does not list members that have refused this agent since it started.
@@ -296,12 +297,13 @@ impl RolloutGate {
         let in_use = Some(in_use.map(|switch| switch.name.to_owned()).collect());
         let record = lock(&self.gate).update(&checks, self.started.elapsed()).cloned();
         let record = record.map(|record| Record { in_use, ..record });
-        let Some(record) = record.filter(|record| *record != *lock(&self.stored)) else { return };
+        let mut stored = self.stored.lock().await;
+        let Some(record) = record.filter(|record| *record != *stored) else { return };
         let path = self.path.clone();
         let write = move || files::replace_json(&path, &record).map(|()| record);
         // The next update retries a failure, which `StateDirUnwritable` reports.
         if let Ok(Ok(record)) = machine::blocking(write).await {
-            *lock(&self.stored) = record;
+            *stored = record;
         }
     }
 }

@@ -43,6 +43,7 @@ use crate::features::Features;
 use crate::http::HttpServers;
 use crate::listeners::Listeners;
 use crate::restart::RestartWatcher;
+use crate::status::StatusReporter;
 
 /// The running components that the features are built on.
 pub(crate) struct Components {
@@ -66,6 +67,7 @@ pub(crate) struct Components {
 pub(crate) struct Running {
     pub(crate) policy: Arc<NetworkPolicy>,
     pub(crate) features: Features,
+    pub(crate) reporter: Arc<StatusReporter>,
     /// These tasks run forever.
     pub(crate) tasks: JoinSet<()>,
     pub(crate) restart_watcher: Arc<RestartWatcher>,
@@ -159,7 +161,7 @@ pub(crate) async fn wire(
         attachments: pods.attachments,
         addresses: pods.weave_ipam,
         networks: Some(pods.networks),
-        migration: Arc::new(Coordinator(reporter)),
+        migration: Arc::new(Coordinator(reporter.clone())),
         diagnostics,
         services: optional.services.map(|proxy| proxy as Arc<dyn ServiceBackend>),
         names: Some(optional.names),
@@ -177,5 +179,5 @@ pub(crate) async fn wire(
     Arc::new(servers).serve(&mut tasks, listeners.into_tokio()?, token);
     let restart_watcher =
         Arc::new(RestartWatcher { config, started, consensus, kube, conditions, restart });
-    Ok(Running { policy: pods.policy, features, tasks: tasks.spawn(), restart_watcher })
+    Ok(Running { policy: pods.policy, features, reporter, tasks: tasks.spawn(), restart_watcher })
 }

@@ -1,7 +1,8 @@
 //! A wrong setting fails the readiness probe, so that a rollout stops at the first node.
 
 use anyhow::ensure;
-use serde_json::json;
+use serde_json::{Value, json};
+use weft_host::files::read_json;
 use weft_proto::api::Reason;
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
 use weft_tests::services::service;
@@ -118,13 +119,17 @@ fn a_variable_that_vanishes_while_it_is_in_use_stops_the_rollout() -> Result {
     let mut cluster = Cluster::builder().nodes(1).kubernetes().stopped().start()?;
     let range = ("LOAD_BALANCER_RANGE", "172.31.117.200-172.31.117.210");
     let spec = json!({"type": "LoadBalancer", "clusterIP": "10.96.0.20", "ports": [{"port": 80}]});
+    start_with(cluster.node_mut(1), &[range])?;
+    let record = cluster.node(1).spec().state_dir().join("rollout.json");
+    wait_until("the range to be recorded as unused", CONDITION_TIMEOUT, || {
+        Ok(read_json::<Value>(&record)?.is_some_and(|it| it["in_use"] == json!([])))
+    })?;
+    // The agent stops right after the first Service has got its address.
     cluster.api()?.put(&service("web", &spec))?;
     let node = cluster.node_mut(1);
-    start_with(node, &[range])?;
     wait_until("an address", CONDITION_TIMEOUT, || {
         Ok(node.status()?.load_balancer.is_some_and(|it| !it.addresses.is_empty()))
     })?;
-    wait_for_record(node, range.0, true)?;
     for _ in 0..2 {
         restart_with(node, &[("MTU", "1400")])?;
         let held = wait_condition(node, &Reason::RolloutHeld)?;
