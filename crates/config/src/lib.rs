@@ -45,7 +45,7 @@ pub use load_balancer::{AddressRange, LoadBalancerConfig};
 pub use log::LogSettings;
 pub use misspelled::Misspelled;
 pub use multicast::MulticastDomains;
-pub use services::{NodePortAddresses, ServiceProxyMode};
+pub use services::{NodePortAddresses, NodePortList, ServiceProxyMode};
 pub use uplink::UplinkSelector;
 pub use value::{
     ApiCallers, IpallocInit, LogFormat, is_private, is_target, parse_duration, parse_range,

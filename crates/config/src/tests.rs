@@ -106,7 +106,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ),
     ("LOAD_BALANCER_CLASSES", &[",", "a=b"]),
     ("SERVICE_PROXY", &["auto", "2"]),
-    ("NODE_PORT_ADDRESSES", &["eth0", ",", "10.0.0.1/8", "primary,10.0.0.0/8"]),
+    ("NODE_PORT_ADDRESSES", &["eth0", ",", "10.0.0.1/8", "auto,10.0.0.0/8"]),
     ("SERVICE_HEALTH_ADDR", &["x", "10256"]),
     ("SERVICE_FAILOVER", &["2"]),
     ("CANARY_SKIP", &["on", "nodes", "tcp/udp", "egress/", "all,local"]),

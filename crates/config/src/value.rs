@@ -84,19 +84,20 @@ pub fn parse_range(text: &str) -> Result<IpNet, String> {
     Ok(net)
 }
 
-/// Parses a list of CIDRs of both families. A single address stands for its /32 or /128.
+/// Parses a list of CIDRs of both families.
 pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
-    let parse = |item: &str| {
-        let host = || item.parse::<IpAddr>().ok().map(IpNet::from);
-        let cidr: Option<IpNet> =
-            item.parse().ok().or_else(|| parse_with_netmask(item)).or_else(host);
-        let cidr = cidr.ok_or_else(|| format!("`{}` is not a CIDR", escape_excerpt(item)))?;
-        if cidr.addr() != cidr.network() {
-            return Err(format!("{cidr} has host bits set; the network is {}", cidr.trunc()));
-        }
-        Ok(cidr)
-    };
-    list_items(text).into_iter().map(parse).collect()
+    list_items(text).into_iter().map(destination_cidr).collect()
+}
+
+/// Parses a CIDR of either family. A single address stands for its /32 or /128.
+pub(super) fn destination_cidr(item: &str) -> Parsed<IpNet> {
+    let host = || item.parse::<IpAddr>().ok().map(IpNet::from);
+    let cidr: Option<IpNet> = item.parse().ok().or_else(|| parse_with_netmask(item)).or_else(host);
+    let cidr = cidr.ok_or_else(|| format!("`{}` is not a CIDR", escape_excerpt(item)))?;
+    if cidr.addr() != cidr.network() {
+        return Err(format!("{cidr} has host bits set; the network is {}", cidr.trunc()));
+    }
+    Ok(cidr)
 }
 
 /// Parses a list of Calico's policies, named as in the obstacles to a migration.

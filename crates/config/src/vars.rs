@@ -365,13 +365,16 @@ pub const VARS: &[Var] = &[
             "`off` hands them back once kube-proxy is ready. `force-off` removes weft's Service \
              rules without waiting for kube-proxy.",
         ),
-    Var::new(SERVICES, "NODE_PORT_ADDRESSES", "auto", "auto, primary, all, or CIDRs")
-        .words(&["auto", "primary", "all"])
-        .example("192.168.0.0/16")
-        .help("the node's addresses on which the service proxy opens NodePorts")
-        .details(
-            "`auto`: those that kube-proxy used, or else `primary`. The list cannot be empty.",
-        ),
+    Var::new(
+        SERVICES,
+        "NODE_PORT_ADDRESSES",
+        "auto",
+        "auto, or any of primary, localhost, all and CIDRs",
+    )
+    .words(&["auto", "primary", "localhost", "all"])
+    .example("192.168.0.0/16")
+    .help("the node's addresses on which the service proxy opens NodePorts")
+    .details("`auto`: those that kube-proxy used, or else `primary`. The list cannot be empty."),
     Var::new(SERVICES, "SERVICE_HEALTH_ADDR", "[::]:10256", "ADDRESS:PORT, or off")
         .words(&["off"])
         .example("127.0.0.1:10256")

@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
+use weft_config::NodePortList;
 use weft_http::{Request, Response};
-use weft_proto::Family;
 use weft_proto::names::VETH_PREFIX;
 
 /// kube-proxy's default metrics port.
@@ -65,6 +65,17 @@ pub struct NodePortSettings {
     pub cidrs: Vec<IpNet>,
     /// Whether 127.0.0.1 counts if one of the CIDRs contains it.
     pub localhost: bool,
+    /// Whether the Node's primary addresses count in addition to the CIDRs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub primary: bool,
+}
+
+impl NodePortSettings {
+    /// `cidrs_cover_localhost` tells whether 127.0.0.1 can count without the keyword `localhost`.
+    pub fn new(list: NodePortList, cidrs_cover_localhost: bool) -> Self {
+        let NodePortList { cidrs, has_primary, has_localhost } = list;
+        Self { cidrs, localhost: has_localhost || cidrs_cover_localhost, primary: has_primary }
+    }
 }
 
 /// The most recent settings received from kube-proxy.
@@ -120,15 +131,22 @@ pub async fn fetch_node_port_settings() -> Option<NodePortSettings> {
 fn parse_node_port_settings(config: &Value) -> NodePortSettings {
     let mode = string_field(config, "mode");
     let listed = field(config, "nodePortAddresses").and_then(Value::as_array);
-    let cidrs = match listed.filter(|listed| !listed.is_empty()) {
-        // The keyword `primary` results in an empty list.
-        Some(listed) => listed.iter().filter_map(|it| it.as_str()?.parse().ok()).collect(),
-        None if mode == "nftables" => Vec::new(),
-        None => Family::ALL.map(Family::default_route).into(),
-    };
+    let mut items: Vec<&str> = listed.into_iter().flatten().filter_map(Value::as_str).collect();
+    if items.is_empty() {
+        items.push(if mode == "nftables" { "primary" } else { "all" });
+    }
+    let mut list = NodePortList::default();
+    for item in items {
+        // kube-proxy accepts a CIDR with host bits.
+        let item =
+            item.parse().map_or_else(|_| item.to_owned(), |it: IpNet| it.trunc().to_string());
+        if let Err(why) = list.add(&item) {
+            tracing::debug!("ignoring an entry of kube-proxy's nodePortAddresses: {why}");
+        }
+    }
     let localhost = field(config, "iptables").and_then(|it| field(it, "localhostNodePorts"));
     let is_disabled = localhost.and_then(Value::as_bool) == Some(false);
-    NodePortSettings { cidrs, localhost: matches!(mode, "" | "iptables") && !is_disabled }
+    NodePortSettings::new(list, matches!(mode, "" | "iptables") && !is_disabled)
 }
 
 /// Returns whether kube-proxy has completed a sync since it started, or `None` if kube-proxy does
@@ -245,6 +263,9 @@ mod tests {
             (r#"{"mode":"nftables"}"#, "[]", false),
             (r#"{"nodePortAddresses":["primary"]}"#, "[]", true),
             (r#"{"Mode":"nftables","NodePortAddresses":["10.0.0.0/8"]}"#, "[10.0.0.0/8]", false),
+            (r#"{"mode":"ipvs","nodePortAddresses":["10.0.0.1/8","new"]}"#, "[10.0.0.0/8]", false),
+            (r#"{"mode":"nftables","nodePortAddresses":["all"]}"#, "[0.0.0.0/0, ::/0]", false),
+            (r#"{"mode":"nftables","nodePortAddresses":["localhost"]}"#, "[127.0.0.1/32]", true),
         ] {
             let found = parse_node_port_settings(&config.parse().unwrap());
             assert_eq!(

@@ -19,10 +19,7 @@ pub(crate) fn node_settings(
 ) -> NodeSettings {
     let node_ports = match configured {
         NodePortAddresses::Auto => kube_proxy_node_ports.clone().unwrap_or_default(),
-        NodePortAddresses::Primary => NodePortSettings::default(),
-        NodePortAddresses::Cidrs(cidrs) => {
-            NodePortSettings { cidrs: cidrs.clone(), localhost: true }
-        }
+        NodePortAddresses::Listed(list) => NodePortSettings::new(list.clone(), true),
     };
     let primary = || store.node.addresses.iter().copied().map(IpNet::from);
     let covers_localhost =
@@ -38,8 +35,8 @@ pub(crate) fn node_settings(
         localhost_node_ports: node_ports.localhost && covers_localhost,
         node_port_cidrs: if store.node.is_external {
             Vec::new()
-        } else if node_ports.cidrs.is_empty() {
-            primary().collect()
+        } else if node_ports.primary || node_ports.cidrs.is_empty() {
+            primary().chain(node_ports.cidrs).collect()
         } else {
             node_ports.cidrs
         },

@@ -248,6 +248,12 @@ fn node_ports_are_open_only_on_the_configured_addresses() -> Result {
     neighbor.ip(&format!("route add 127.0.0.9 via {} table local\n", primary.ip()))?;
     wait_error(&neighbor, ([127, 0, 0, 9], ECHO_PORT).into(), TimedOut)?;
 
+    lab.restart_with("NODE_PORT_ADDRESSES", "primary,localhost")?;
+    wait_synced(lab.node(1))?;
+    wait_error(&outside, secondary, ConnectionRefused)?;
+    wait_servers(&outside, primary, "bc")?;
+    wait_servers(&node, localhost, "bc")?;
+
     lab.restart_with("NODE_PORT_ADDRESSES", "auto")?;
     wait_synced(lab.node(1))?;
     wait_servers(&outside, primary, "bc")?;
