@@ -8,6 +8,7 @@ pub mod api;
 pub mod attachment;
 pub mod checksum;
 pub mod cni;
+pub mod controller_manager;
 pub mod family;
 pub mod frame;
 pub mod id;

@@ -136,6 +136,7 @@ fn read_inputs(args: &PreflightArgs, env: &dyn Env, flags: &Flags) -> Result<Inp
         nodes: nodes.iter().map(|node| (node.name.clone(), node.address)).collect(),
         timeout: Duration::from_secs(args.timeout.into()),
         cluster_cidrs: parse_cidrs(&args.cluster_cidr)?,
+        node_pod_cidrs: parse_cidrs(&args.node_pod_cidr)?,
         ledger_cidrs,
         service_cidrs: parse_cidrs(&args.service_cidr)?,
     })

@@ -31,6 +31,9 @@ pub struct PreflightArgs {
     /// The cluster's service CIDRs, which the pod CIDR must not overlap
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',')]
     pub service_cidr: Vec<String>,
+    /// The podCIDRs of a Node, which must be inside the default pod CIDR if that applies
+    #[arg(long, hide = true, value_delimiter = ',')]
+    pub node_pod_cidr: Vec<String>,
     /// Leave out the checks that have passed
     #[arg(long)]
     pub brief: bool,

@@ -68,7 +68,26 @@ pub async fn adopt_from_ledger(config: &mut Config, me: NodeId) -> Result<bool> 
     Ok(ledger.cluster().is_some())
 }
 
-/// Takes the pod CIDR from Kubernetes, or keeps the default. Waits while the API server is down.
+/// Returns a condition if the Nodes' `podCIDRs` show that the cluster's pod CIDR is not the default.
+/// They do not show its size, and a wrong pod CIDR cannot be changed later.
+pub fn default_conflict(node_cidrs: &[IpNet]) -> Option<Condition> {
+    let default: IpNet = DEFAULT_RANGE.parse().ok()?;
+    let outside = node_cidrs.iter().find(|cidr| !default.contains(*cidr))?;
+    Some(Condition::new(
+        Health::Broken,
+        Reason::ClusterCidr,
+        format!(
+            "the cluster's pod CIDR is unknown: a Node has the podCIDR {outside}, which is outside \
+             weft's default {DEFAULT_RANGE}, and neither kube-proxy, kubeadm nor a \
+             kube-controller-manager Pod shows the whole CIDR"
+        ),
+        "set IPALLOC_RANGE to the cluster's pod CIDR, the same on every node. It is \
+         kube-controller-manager's --cluster-cidr",
+    ))
+}
+
+/// Takes the pod CIDR from Kubernetes, or keeps the default. Waits while the API server is down, and
+/// while the Node contradicts the default.
 pub async fn adopt_from_kubernetes(
     config: &mut Config,
     kube: &Kube,
@@ -81,20 +100,14 @@ pub async fn adopt_from_kubernetes(
         match discover_with_retries(config, kube, waits, checks).await {
             Ok(Some(discovered)) => return adopt(config, discovered),
             Ok(None) => return tracing::info!("Kubernetes names no pod CIDR; using the default"),
-            Err(error) => {
-                let blocker = Blocker::from_error(kube, "the pod CIDR", &error);
-                retries.report_and_wait(blocker, waits).await;
-            }
+            Err(blocker) => retries.report_and_wait(blocker, waits).await,
         }
     }
 }
 
 /// Takes the pod CIDR from kube-proxy or else from `cluster_cidrs`, as a first start would with the
-/// API server. Keeps a pod CIDR that is not discovered.
+/// API server.
 pub async fn adopt_without_api_server(config: &mut Config, cluster_cidrs: &[IpNet]) {
-    if !is_automatic(config) {
-        return;
-    }
     let given = usable(&narrowed(cluster_cidrs.to_vec())).map(|cidrs| (cidrs, "the cluster"));
     if let Some(discovered) = from_kube_proxy().await.or(given) {
         adopt(config, discovered);
@@ -130,16 +143,23 @@ fn adopt(config: &mut Config, (cidrs, origin): Discovered) {
 }
 
 /// Discovers the pod CIDR like [`discover`], but gives kube-proxy time to start if the Node shows
-/// that a pod CIDR exists.
+/// that a pod CIDR exists. Returns `None` if the default applies.
 async fn discover_with_retries(
     config: &Config,
     kube: &Kube,
     waits: &StartupConditions,
     checks: HostChecks,
-) -> Result<Option<Discovered>, KubeError> {
-    let discovered = discover(config, kube, checks).await?;
-    if discovered.is_some() || !kube.node_has_pod_cidr().await? {
-        return Ok(discovered);
+) -> Result<Option<Discovered>, Blocker> {
+    let blocked = |error| Blocker::from_error(kube, "the pod CIDR", &error);
+    if let Some(discovered) = discover(config, kube, checks).await.map_err(blocked)? {
+        return Ok(Some(discovered));
+    }
+    let node_cidrs = kube.node_pod_cidrs().await.map_err(blocked)?;
+    if node_cidrs.is_empty() {
+        return Ok(None);
+    }
+    if let Some(conflict) = default_conflict(&node_cidrs) {
+        return Err(conflict.into());
     }
     let deadline = Instant::now() + KUBE_PROXY_TIMEOUT;
     while proxy::fetch_settings().await.is_none() && Instant::now() < deadline {
@@ -151,7 +171,7 @@ async fn discover_with_retries(
         show_wait(waits, Condition::new(Health::Broken, Reason::NotJoined, message, hint));
         tokio::time::sleep(KUBE_PROXY_POLL_INTERVAL).await;
     }
-    discover(config, kube, checks).await
+    discover(config, kube, checks).await.map_err(blocked)
 }
 
 async fn discover(
@@ -174,8 +194,11 @@ async fn discover(
     if let Some(discovered) = from_kube_proxy().await {
         return Ok(Some(discovered));
     }
-    let cidrs = usable(&narrowed(kube.kubeadm_pod_cidrs().await?));
-    Ok(cidrs.map(|cidrs| (cidrs, "kubeadm's podSubnet")))
+    if let Some(cidrs) = usable(&narrowed(kube.kubeadm_pod_cidrs().await?)) {
+        return Ok(Some((cidrs, "kubeadm's podSubnet")));
+    }
+    let cidrs = usable(&narrowed(kube.controller_manager_pod_cidrs().await?));
+    Ok(cidrs.map(|cidrs| (cidrs, "kube-controller-manager's --cluster-cidr")))
 }
 
 async fn from_kube_proxy() -> Option<Discovered> {

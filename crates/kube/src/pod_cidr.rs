@@ -1,16 +1,18 @@
-//! Reads the cluster's pod CIDR from the configuration of kubeadm and flannel.
+//! Reads the cluster's pod CIDR from the configuration of kubeadm, kube-controller-manager and flannel.
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{Api, GetParams};
+use kube::api::{Api, GetParams, ListParams};
 use kube::core::Request;
 use serde::Deserialize;
 use serde_json::Value;
+use weft_proto::controller_manager;
 
 use super::{ApiPermission, Kube, KubeError};
 
 const GET_CONFIG_MAP: ApiPermission = ApiPermission::cluster("get", "configmaps");
 const GET_NODE: ApiPermission = ApiPermission::cluster("get", "nodes");
+const LIST_PODS: ApiPermission = ApiPermission::cluster("list", "pods");
 /// Namespaces and names of the ConfigMaps in the manifests of flannel and Canal.
 const FLANNEL_CONFIG_MAPS: [(&str, &str); 3] = [
     ("kube-flannel", "kube-flannel-cfg"),
@@ -32,7 +34,24 @@ struct Networking {
 
 fn parse_kubeadm(yaml: &str) -> Vec<IpNet> {
     let config: ClusterConfiguration = serde_saphyr::from_str(yaml).unwrap_or_default();
-    config.networking.pod_subnet.split(',').filter_map(|cidr| cidr.trim().parse().ok()).collect()
+    parse_cidrs(config.networking.pod_subnet.split(','))
+}
+
+fn parse_controller_manager(pods: &Value) -> Vec<IpNet> {
+    let containers = items(&pods["items"]).flat_map(|pod| items(&pod["spec"]["containers"]));
+    let mut flags = containers.filter_map(|container| {
+        let arguments = items(&container["command"]).chain(items(&container["args"]));
+        controller_manager::find_cluster_cidr(arguments.filter_map(Value::as_str))
+    });
+    parse_cidrs(flags.next().unwrap_or_default().split(','))
+}
+
+fn parse_cidrs<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<IpNet> {
+    texts.filter_map(|cidr| cidr.trim().parse().ok()).collect()
+}
+
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
 }
 
 fn parse_flannel(json: &str) -> Vec<IpNet> {
@@ -70,14 +89,28 @@ impl Kube {
         Ok(Vec::new())
     }
 
-    /// Returns true if this Node has a `spec.podCIDR`, which shows that the cluster has a pod CIDR.
-    pub async fn node_has_pod_cidr(&self) -> Result<bool, KubeError> {
+    /// Returns kube-controller-manager's `--cluster-cidr`, or an empty list if no Pod shows it.
+    pub async fn controller_manager_pod_cidrs(&self) -> Result<Vec<IpNet>, KubeError> {
+        let params = ListParams::default().labels(controller_manager::POD_SELECTOR).match_any();
+        let list = async {
+            let request = Request::new("/api/v1/namespaces/kube-system/pods").list(&params);
+            self.client().request::<Value>(request.map_err(kube::Error::BuildRequest)?).await
+        };
+        let pods = optional(self.try_request_optional(LIST_PODS, list).await)?;
+        Ok(parse_controller_manager(&pods.unwrap_or_default()))
+    }
+
+    /// Returns the parts of the cluster's pod CIDRs that Kubernetes has assigned to this Node.
+    pub async fn node_pod_cidrs(&self) -> Result<Vec<IpNet>, KubeError> {
         let get = async {
             let request = Request::new("/api/v1/nodes").get(self.node_name(), &GetParams::any());
             self.client().request::<Value>(request.map_err(kube::Error::BuildRequest)?).await
         };
         let node = optional(self.try_request_optional(GET_NODE, get).await)?.unwrap_or_default();
-        Ok(node["spec"]["podCIDR"].as_str().is_some_and(|cidr| !cidr.is_empty()))
+        // The first entry of `podCIDRs` repeats `podCIDR`.
+        let others = items(&node["spec"]["podCIDRs"]).skip(1);
+        let all = std::iter::once(&node["spec"]["podCIDR"]).chain(others);
+        Ok(parse_cidrs(all.filter_map(Value::as_str)))
     }
 
     async fn config_map_entry(

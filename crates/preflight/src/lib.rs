@@ -40,6 +40,8 @@ pub struct Inputs {
     pub timeout: Duration,
     /// The pod CIDRs in the configuration of Kubernetes.
     pub cluster_cidrs: Vec<IpNet>,
+    /// The `podCIDRs` of a Node.
+    pub node_pod_cidrs: Vec<IpNet>,
     /// The pod CIDRs that the running agent reports, including those from `agent grow`.
     pub ledger_cidrs: Vec<IpNet>,
     /// The service CIDRs of Kubernetes.

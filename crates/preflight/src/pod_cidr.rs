@@ -2,6 +2,7 @@
 
 use weft_cluster::identity::node_key::has_raft_log;
 use weft_config::Config;
+use weft_controller::pod_cidr::{adopt_without_api_server, default_conflict, is_automatic};
 use weft_pods::range_check::{check_connections, check_overlaps_with_predecessor};
 use weft_proto::ledger::format_ranges;
 use weft_proto::settings::Takeover;
@@ -11,17 +12,26 @@ use crate::report::{Check, Report, Verdict};
 
 pub(crate) async fn discover(inputs: &mut Inputs) {
     let Inputs { config, cluster_cidrs, .. } = inputs;
-    let uses_weave_net = config.takeover != Takeover::Off && weft_takeover::uses_weave_net(config);
-    // Weave Net has the same default as weft.
-    if config.range_origin().is_none() && !uses_weave_net {
-        weft_controller::pod_cidr::adopt_without_api_server(config, cluster_cidrs).await;
+    if needs_discovery(config) {
+        adopt_without_api_server(config, cluster_cidrs).await;
     }
+}
+
+fn needs_discovery(config: &Config) -> bool {
+    // Weave Net has the same default as weft.
+    let uses_weave_net = config.takeover != Takeover::Off && weft_takeover::uses_weave_net(config);
+    is_automatic(config) && config.range_origin().is_none() && !uses_weave_net
 }
 
 pub(crate) async fn check(inputs: &Inputs, report: &mut Report) {
     let config = &inputs.config;
     if has_raft_log(&config.state_dir) {
         return check_member(inputs, report);
+    }
+    if needs_discovery(config)
+        && let Some(conflict) = default_conflict(&inputs.node_pod_cidrs)
+    {
+        return report.add_condition(Check::PodCidr, &conflict);
     }
     // A migration checks for overlaps itself, because it must ignore the previous CNI plugin.
     if !crate::other_cni::is_migration(config) {

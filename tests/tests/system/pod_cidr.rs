@@ -59,6 +59,14 @@ fn set_pod_subnet(cluster: &Cluster, pod_subnet: &str) -> Result {
     cluster.api()?.put(&objects::config_map("kube-system", "kubeadm-config", &data)).map(drop)
 }
 
+fn set_node_pod_cidrs(cluster: &Cluster, cidrs: &[&str]) -> Result {
+    let edited = cluster.api()?.edit("nodes", "", "n1", |node| {
+        node["spec"]["podCIDR"] = json!(cidrs[0]);
+        node["spec"]["podCIDRs"] = json!(cidrs);
+    });
+    edited.map(drop)
+}
+
 fn start_nodes(cluster: &mut Cluster, numbers: &[usize]) -> Result {
     numbers.iter().try_for_each(|number| cluster.node_mut(*number).start())?;
     cluster.wait_ready().map(drop)
@@ -126,14 +134,51 @@ fn nodes_that_discover_different_pod_cidrs_agree_on_one() -> Result {
 #[test]
 fn a_first_start_waits_for_kube_proxy_if_the_node_has_a_pod_cidr() -> Result {
     let mut cluster = stopped_cluster(1)?;
-    cluster
-        .api()?
-        .edit("nodes", "", "n1", |node| node["spec"]["podCIDR"] = json!("10.42.0.0/24"))?;
+    set_node_pod_cidrs(&cluster, &["10.42.0.0/24"])?;
     cluster.node_mut(1).start()?;
     cluster.node(1).wait_log(&["waiting for kube-proxy"], CONDITION_TIMEOUT)?;
     let _proxy = KubeProxy::start(cluster.node(1), "10.42.0.0/16")?;
     cluster.wait_ready()?;
     assert_pod_cidr(&cluster, &[1], "10.42.0.0/16")
+}
+
+/// Talos without kube-proxy. The kubelet may publish the static pod after the agent has started.
+#[test]
+fn a_node_outside_the_default_waits_until_the_controller_manager_shows_the_pod_cidr() -> Result {
+    let mut cluster = stopped_cluster(1)?;
+    set_node_pod_cidrs(&cluster, &["10.244.1.0/24", "fd00:10:244:1::/64"])?;
+    cluster.node_mut(1).start()?;
+    let waiting = wait_condition(cluster.node(1), &Reason::ClusterCidr)?;
+    ensure!(waiting.message.contains("10.244.1.0/24"), "{waiting:?}");
+    cluster.api()?.put(&json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {
+            "namespace": "kube-system", "name": "kube-controller-manager-cp",
+            "labels": { "component": "kube-controller-manager" },
+        },
+        "spec": { "hostNetwork": true, "containers": [{
+            "name": "main",
+            "command": ["kube-controller-manager", format!("--cluster-cidr={DUAL_STACK}")],
+        }] },
+    }))?;
+    cluster.wait_ready()?;
+    assert_pod_cidr(&cluster, &[1], DUAL_STACK)
+}
+
+/// The default has no IPv6. A kube-proxy without `clusterCIDR` does not end the wait.
+#[test]
+fn a_node_outside_the_default_waits_for_ipalloc_range() -> Result {
+    let mut cluster = stopped_cluster(1)?;
+    set_node_pod_cidrs(&cluster, &["10.42.1.0/24", "fd00:10:244:1::/64"])?;
+    let _proxy = KubeProxy::start(cluster.node(1), "")?;
+    cluster.node_mut(1).start()?;
+    let waiting = wait_condition(cluster.node(1), &Reason::ClusterCidr)?;
+    ensure!(waiting.hint.starts_with("set IPALLOC_RANGE"), "{waiting:?}");
+    let chosen = "10.42.0.0/16,fd00:10:244::/56";
+    cluster.node_mut(1).terminate()?;
+    chosen.clone_into(&mut cluster.node_mut(1).spec_mut().range);
+    start_nodes(&mut cluster, &[1])?;
+    assert_pod_cidr(&cluster, &[1], chosen)
 }
 
 /// On k3s, the default pod CIDR contains the Service CIDR.

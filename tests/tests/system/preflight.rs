@@ -119,6 +119,18 @@ fn a_closed_port_and_a_small_path_mtu_are_named_with_their_nodes() -> Result {
 }
 
 #[test]
+fn a_node_outside_the_default_pod_cidr_needs_another_source() -> Result {
+    let builder = Cluster::builder().nodes(1).kubernetes().range("");
+    let cluster = builder.stopped().start()?;
+    let check = |more| preflight(cluster.node(1), &["--node-pod-cidr=10.244.1.0/24", more]);
+    check("--brief")?.expect("pod-cidr", "failed", &["10.244.1.0/24", "set IPALLOC_RANGE"])?;
+    for source in ["--cluster-cidr=10.244.0.0/16", "--set=IPALLOC_RANGE=10.244.0.0/16"] {
+        check(source)?.expect("pod-cidr", "ok", &["10.244.0.0/16"])?;
+    }
+    Ok(())
+}
+
+#[test]
 fn each_conflict_on_the_host_is_named_with_a_remedy() -> Result {
     let cluster = Cluster::builder().nodes(1).stopped().start()?;
     let node = cluster.node(1);

@@ -2,6 +2,7 @@
 //!
 //! The nodes are checked in groups, and the nodes of a group probe each other's ports.
 
+mod cluster;
 mod jobs;
 
 use std::io::Write;
@@ -17,7 +18,7 @@ use weft_commands::{EX_USAGE, MAX_PREFLIGHT_NODES, Output, PreflightArgs, Ticker
 
 use crate::agents::{AgentPod, Agents, parse_rows};
 use crate::arguments::Invocation;
-use crate::kubectl::{Kubectl, read_output, read_output_quietly, spawn};
+use crate::kubectl::{Kubectl, read_output, spawn};
 use jobs::{Jobs, PodTemplate};
 
 const DEFAULT_NAMESPACE: &str = "kube-system";
@@ -64,7 +65,11 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
         })?),
     };
     let nodes = list_nodes(kubectl, invocation.node.as_deref())?;
-    let mut arguments = agent_arguments(invocation, args);
+    let mut arguments = invocation.arguments.clone();
+    arguments.extend(cluster::cidr_flags(kubectl, args, image.is_some()));
+    if !args.brief {
+        arguments.push("--brief".to_owned());
+    }
     arguments.extend(directories.iter().map(|(name, path)| format!("--set={name}={path}")));
     let input = (!files.is_empty()).then(|| bundle(&files));
     if input.is_some() {
@@ -119,35 +124,6 @@ fn split_into_groups(nodes: &[Node]) -> impl Iterator<Item = &[Node]> {
     let count = nodes.len().div_ceil(MAX_PREFLIGHT_NODES);
     let boundary = move |group: usize| group * nodes.len() / count;
     (0..count).map(move |group| &nodes[boundary(group)..boundary(group + 1)])
-}
-
-/// Returns the user's arguments, plus the cluster's pod and service CIDRs. A temporary pod has no
-/// service account token, so it cannot read them from the API server.
-fn agent_arguments(invocation: &Invocation, args: &PreflightArgs) -> Vec<String> {
-    let kubectl = &invocation.kubectl;
-    let template = "jsonpath={.data.ClusterConfiguration}";
-    let get = ["get", "configmap", "-n", "kube-system", "kubeadm-config", "-o", template];
-    let kubeadm = read_output_quietly(kubectl.command(&get));
-    let subnets = |key: &str| {
-        let value = kubeadm.lines().find_map(|line| line.trim().strip_prefix(key));
-        value.unwrap_or_default().replace(['"', '\'', ' '], "")
-    };
-    let listed = read_output_quietly(kubectl.list(&["servicecidrs"], "{.spec.cidrs[*]}"));
-    let listed = listed.split_whitespace().collect::<Vec<_>>().join(",");
-    let services = if listed.is_empty() { subnets("serviceSubnet:") } else { listed };
-    let mut arguments = invocation.arguments.clone();
-    for (flag, found, given) in [
-        ("--cluster-cidr", subnets("podSubnet:"), &args.cluster_cidr),
-        ("--service-cidr", services, &args.service_cidr),
-    ] {
-        if given.is_empty() && !found.is_empty() {
-            arguments.push(format!("{flag}={found}"));
-        }
-    }
-    if !args.brief {
-        arguments.push("--brief".to_owned());
-    }
-    arguments
 }
 
 impl Runner<'_> {
