@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::libc::{ENOENT, EOPNOTSUPP};
+use nix::libc::{EINVAL, ENOENT, EOPNOTSUPP};
 
 use crate::batch::Batch;
 use crate::chain::{ChainSpec, Fingerprint};
@@ -57,6 +57,22 @@ pub fn probe_rule(
     let mut batch = Batch::new(socket, tables::PROBE).with_family(family);
     batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
     batch.add_chains([&ChainSpec::new("rules", [rule])], Fingerprint::Hidden);
+    finish_probe(batch)
+}
+
+/// Returns whether the kernel can delete a table when the socket that owns it is closed.
+pub fn probe_owned_tables(socket: &mut NetlinkSocket) -> Result<bool, NetlinkError> {
+    let mut batch = Batch::new(socket, tables::PROBE);
+    batch.create_owned_table();
+    match finish_probe(batch) {
+        // Older kernels reject an unknown table flag as invalid.
+        Err(error) if error.errno == EINVAL => Ok(false),
+        result => result,
+    }
+}
+
+/// Deletes the batch's table in the same transaction, and returns whether the kernel has accepted it.
+fn finish_probe(mut batch: Batch<'_>) -> Result<bool, NetlinkError> {
     batch.add(NFT_MSG_DELTABLE, 0, |_| {});
     match batch.commit() {
         // `ENOENT` means an unknown expression, `EOPNOTSUPP` an unknown family.

@@ -13,13 +13,15 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{NFPROTO_INET, NFPROTO_NETDEV};
 use weft_nftables::expr::nat::PortSelection;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::fib::{probe_rule, supports_rule};
+use weft_nftables::fib::{probe_owned_tables, probe_rule, supports_rule};
 use weft_proto::Family;
 use weft_proto::settings::EncryptionMode;
 
 use crate::report::{Check, Report, Verdict};
 
-const MIN_VERSION: [u32; 3] = [5, 15, 0];
+/// A kernel is judged by its features, because distributions backport them. But on an older one than this,
+/// weft may need a feature that has no probe.
+const OLDEST_TESTED_VERSION: [u32; 3] = [5, 10, 0];
 /// Environment variable that lets tests simulate a kernel without `dup`.
 const NO_DUP_ENV: &str = "WEFT_TEST_WITHOUT_DUP";
 
@@ -39,6 +41,7 @@ enum Probe {
     Nexthops,
     /// An nftables rule, and the family of its table.
     Rule(u8, Rule),
+    OwnedTables,
     Dup,
     WireGuard,
     Ipv6,
@@ -53,6 +56,7 @@ impl Probe {
             Self::Rule(family, rule) => {
                 probe_rule(&mut NetlinkSocket::open(NETLINK_NETFILTER)?, family, rule)
             }
+            Self::OwnedTables => probe_owned_tables(&mut NetlinkSocket::open(NETLINK_NETFILTER)?),
             Self::Dup => supports_dup(),
             Self::WireGuard => Ok(wireguard::is_available()),
             Self::Ipv6 => {
@@ -92,6 +96,14 @@ fn needed_features(config: &Config) -> Vec<Feature> {
         rule("nft_nat", "CONFIG_NFT_NAT", core, new().dnat_to(Ipv4Addr::LOCALHOST.into())),
         rule("nft_masq", "CONFIG_NFT_MASQ", core, new().masquerade(PortSelection::Random)),
     ];
+    let effect = "`agent trace` and container names do not work, and a connection that a new policy \
+                  denies is not reset";
+    features.push(Feature {
+        module: None,
+        option: "nftables tables with an owner (NFT_TABLE_F_OWNER)",
+        impact: (Verdict::Warning, effect),
+        probe: Probe::OwnedTables,
+    });
     if config.ranges.iter().any(|range| range.addr().is_ipv6()) {
         let impact = (Verdict::Failed, "pods cannot have IPv6 (is ipv6.disable=1 set?)");
         features.push(module("ipv6", "CONFIG_IPV6", impact, Probe::Ipv6));
@@ -143,9 +155,9 @@ fn needed_features(config: &Config) -> Vec<Feature> {
 
 pub(crate) fn check(config: &Config, report: &mut Report) {
     let version @ [major, minor, _] = linux::version();
-    if version < MIN_VERSION {
-        let message = format!("Linux {major}.{minor} is not supported");
-        let fix = format!("use Linux {}.{} or later", MIN_VERSION[0], MIN_VERSION[1]);
+    if version < OLDEST_TESTED_VERSION {
+        let message = format!("Linux {major}.{minor} is older than any that weft is tested with");
+        let fix = "use Linux 5.15 or later";
         report.add_with_fix(Check::Kernel, Verdict::Warning, message, fix);
     }
     if let Err(error) = check_features(config, report) {

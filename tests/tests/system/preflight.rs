@@ -86,6 +86,7 @@ fn suitable_nodes_pass_and_nothing_changes() -> Result {
     for outcome in preflight_all(&cluster, "--timeout=60")? {
         outcome.expect_code(0)?;
         outcome.expect("reachability", "ok", &["6783, 6784"])?;
+        ensure!(!outcome.1.to_string().contains("NFT_TABLE_F_OWNER"), "{:#}", outcome.1);
     }
     let settings = ["--set=SERVICE_PROXY=on", "--set=LOAD_BALANCER=on", "--set=MULTICAST=all"];
     let alone = preflight(cluster.node(1), &settings)?;
