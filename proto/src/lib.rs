@@ -16,6 +16,7 @@ pub mod ledger;
 pub mod names;
 pub mod ports;
 pub mod settings;
+pub mod unenforced_policy;
 pub mod wire;
 
 pub use family::Family;

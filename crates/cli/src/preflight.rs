@@ -129,6 +129,8 @@ fn read_inputs(args: &PreflightArgs, env: &dyn Env, flags: &Flags) -> Result<Inp
         }
     }
     config.warnings.extend(helm.warnings);
+    let policies =
+        args.unenforced_policy.iter().map(|text| text.parse().map_err(anyhow::Error::msg));
     Ok(Inputs {
         config,
         running,
@@ -139,6 +141,7 @@ fn read_inputs(args: &PreflightArgs, env: &dyn Env, flags: &Flags) -> Result<Inp
         node_pod_cidrs: parse_cidrs(&args.node_pod_cidr)?,
         ledger_cidrs,
         service_cidrs: parse_cidrs(&args.service_cidr)?,
+        unenforced_policies: policies.collect::<Result<_>>()?,
     })
 }
 

@@ -34,6 +34,9 @@ pub struct PreflightArgs {
     /// The podCIDRs of a Node, which must be inside the default pod CIDR if that applies
     #[arg(long, hide = true, value_delimiter = ',')]
     pub node_pod_cidr: Vec<String>,
+    /// A policy in the cluster that weft does not enforce, as its kind and name; can be repeated
+    #[arg(long, hide = true)]
+    pub unenforced_policy: Vec<String>,
     /// Leave out the checks that have passed
     #[arg(long)]
     pub brief: bool,

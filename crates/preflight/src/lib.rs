@@ -20,6 +20,7 @@ use ipnet::IpNet;
 use weft_config::Config;
 use weft_overlay::uplink;
 use weft_proto::settings::EncryptionMode;
+use weft_proto::unenforced_policy::{self, MAX_PREFLIGHT_NAMES, Policy};
 
 use report::Check;
 pub use report::{Report, Verdict};
@@ -46,6 +47,8 @@ pub struct Inputs {
     pub ledger_cidrs: Vec<IpNet>,
     /// The service CIDRs of Kubernetes.
     pub service_cidrs: Vec<IpNet>,
+    /// The policies in the cluster that weft does not enforce.
+    pub unenforced_policies: Vec<Policy>,
 }
 
 /// Runs all checks.
@@ -66,6 +69,7 @@ pub fn run(mut inputs: Inputs) -> anyhow::Result<Report> {
     runtime.block_on(pod_cidr::check(inputs, &mut report));
     ranges::check(inputs, &mut report);
     other_cni::check(&inputs.config, &mut report);
+    check_policies(inputs, &mut report);
     let udp_ports = ports::check(inputs, survey.as_ref(), &mut report);
     reachability::check(inputs, &udp_ports, survey.as_ref(), &mut report);
     runtime.block_on(api_server::check(&inputs.config, &mut report));
@@ -90,6 +94,15 @@ pub fn probe_needs(mut inputs: Inputs) -> ProbeNeeds {
     let survey = host::check(&inputs, &mut unused);
     let ports = ports::check(&inputs, survey.as_ref(), &mut unused);
     ProbeNeeds { address, has_new_port: ports.iter().any(|port| !port.is_held_by_weft) }
+}
+
+/// Reports the policies that would have no effect. With `EXPECT_NPC=0`, that is intended, or another
+/// program enforces them.
+fn check_policies(inputs: &Inputs, report: &mut Report) {
+    let found = unenforced_policy::condition(&inputs.unenforced_policies, MAX_PREFLIGHT_NAMES);
+    if let Some(condition) = found.filter(|_| inputs.config.expect_npc) {
+        report.add_condition(Check::Policy, &condition);
+    }
 }
 
 /// Adds the report's "Not checked" entries: what only a running agent can test for these settings.

@@ -143,6 +143,11 @@ impl Catalog {
         }
     }
 
+    /// Adds a resource, as creating its CustomResourceDefinition does.
+    pub fn add(&mut self, resource: Resource) {
+        self.resources.push(Arc::new(resource));
+    }
+
     fn served(&self) -> impl Iterator<Item = &Arc<Resource>> {
         self.resources.iter().filter(|resource| {
             let names = [&resource.group, &resource.api_version(), &resource.qualified()];

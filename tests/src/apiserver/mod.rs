@@ -374,6 +374,21 @@ impl ApiServer {
         self.close_watches();
     }
 
+    /// Serves a custom resource without a status, given its `apiVersion`.
+    pub fn add_custom_resource(
+        &self,
+        api_version: &str,
+        plural: &str,
+        kind: &str,
+        namespaced: bool,
+    ) {
+        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+        let [group, version, plural, kind] = [group, version, plural, kind].map(str::to_owned);
+        let resource =
+            Resource { group, version, plural, kind, namespaced, status: false, custom: true };
+        lock(&self.shared.catalog).add(resource);
+    }
+
     /// Expires all resource versions issued so far, so that requests for them get 410. Open watches
     /// continue.
     pub fn compact(&self) {

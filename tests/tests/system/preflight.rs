@@ -132,6 +132,17 @@ fn a_node_outside_the_default_pod_cidr_needs_another_source() -> Result {
 }
 
 #[test]
+fn policies_that_weft_would_not_enforce_are_listed() -> Result {
+    let cluster = Cluster::builder().nodes(1).stopped().start()?;
+    let policy = "--unenforced-policy=CiliumNetworkPolicy shop/db";
+    let outcome = preflight(cluster.node(1), &[policy, "--set=EXPECT_NPC=1"])?;
+    outcome.expect("policy", "failed", &["CiliumNetworkPolicy shop/db is not enforced"])?;
+    let outcome = preflight(cluster.node(1), &[policy, "--set=EXPECT_NPC=0"])?;
+    ensure!(outcome.findings("policy", "failed").is_empty(), "{:#}", outcome.1);
+    Ok(())
+}
+
+#[test]
 fn each_conflict_on_the_host_is_named_with_a_remedy() -> Result {
     let cluster = Cluster::builder().nodes(1).stopped().start()?;
     let node = cluster.node(1);

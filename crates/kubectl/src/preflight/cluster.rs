@@ -3,8 +3,35 @@
 
 use weft_commands::PreflightArgs;
 use weft_proto::controller_manager;
+use weft_proto::unenforced_policy::{
+    KINDS, Kind, MAX_PREFLIGHT_NAMES, Policy, UNACKNOWLEDGED_SELECTOR,
+};
 
-use crate::kubectl::{Kubectl, read_output_quietly};
+use crate::kubectl::{Kubectl, read_output, read_output_quietly};
+
+const NODE_POD_CIDR_FLAG: &str = "--node-pod-cidr";
+const POLICY_FLAG: &str = "--unenforced-policy";
+/// The flags that agents before version 0.3.0 reject.
+pub(super) const NEWER_FLAGS: [&str; 2] = [NODE_POD_CIDR_FLAG, POLICY_FLAG];
+
+/// Returns a flag for each policy that weft does not enforce, up to a limit per kind.
+pub(super) fn policy_flags(kubectl: &Kubectl) -> Vec<String> {
+    // This command fails if any aggregated API is down, but still prints the other resources.
+    let served = read_output_quietly(kubectl.command(&["api-resources", "-o", "name"]));
+    let is_served = |kind: &&Kind| served.lines().any(|line| line == kind.qualified_resource());
+    let policies = KINDS.iter().filter(is_served).flat_map(|kind| list_policies(kubectl, kind));
+    policies.map(|policy| format!("{POLICY_FLAG}={policy}")).collect()
+}
+
+fn list_policies(kubectl: &Kubectl, kind: &'static Kind) -> Vec<Policy> {
+    let get = [&kind.qualified_resource(), "--all-namespaces", "-l", UNACKNOWLEDGED_SELECTOR];
+    let list = kubectl.list(&get, "{.metadata.namespace}/{.metadata.name}");
+    let Ok(rows) = read_output(list, "cannot list the policies") else {
+        return vec![Policy { kind, name: None }];
+    };
+    let names = rows.lines().map(|row| row.trim_start_matches('/').to_owned());
+    names.take(MAX_PREFLIGHT_NAMES + 1).map(|name| Policy { kind, name: Some(name) }).collect()
+}
 
 /// Returns the flags for the cluster's pod and service CIDRs, except those that the user has given.
 pub(super) fn cidr_flags(
@@ -27,7 +54,7 @@ pub(super) fn cidr_flags(
     let flags = [
         ("--cluster-cidr", pods, &args.cluster_cidr),
         ("--service-cidr", services, &args.service_cidr),
-        ("--node-pod-cidr", node, &args.node_pod_cidr),
+        (NODE_POD_CIDR_FLAG, node, &args.node_pod_cidr),
     ];
     let missing = flags.into_iter().filter(|(.., given)| given.is_empty());
     missing.filter_map(|(flag, found, _)| Some(format!("{flag}={}", found?))).collect()

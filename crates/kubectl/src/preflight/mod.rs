@@ -67,6 +67,7 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
     let nodes = list_nodes(kubectl, invocation.node.as_deref())?;
     let mut arguments = invocation.arguments.clone();
     arguments.extend(cluster::cidr_flags(kubectl, args, image.is_some()));
+    arguments.extend(cluster::policy_flags(kubectl));
     if !args.brief {
         arguments.push("--brief".to_owned());
     }
@@ -203,14 +204,20 @@ fn interpret(output: &ProcessOutput) -> Result<NodeResult> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let errors = stderr.lines().filter(|line| !line.starts_with("command terminated with"));
     let errors = errors.collect::<Vec<_>>().join(" ");
+    let rejects = |flag: &str| errors.contains(&format!("unexpected argument '{flag}"));
     Ok(match output.status.code().and_then(|code| u8::try_from(code).ok()) {
         Some(EX_USAGE) if errors.contains("unrecognized subcommand") => {
             Err("this version of the agent has no preflight: pass a newer image with --image"
                 .into())
         }
-        Some(EX_USAGE) if errors.contains("unexpected argument '--values") => {
+        Some(EX_USAGE) if rejects("--values") => {
             Err("this version of the agent cannot read a values file: use --set".into())
         }
+        Some(EX_USAGE) if cluster::NEWER_FLAGS.iter().any(|flag| rejects(flag)) => Err(
+            "this version of the agent cannot check the cluster's pod CIDR and policies: pass a \
+                 newer image with --image"
+                .into(),
+        ),
         Some(EX_USAGE) => bail!("{errors}"),
         Some(code) if code == 0 || code <= EXIT_UNKNOWN && !stdout.is_empty() => Ok((code, stdout)),
         _ => Err(format!("cannot run the check: {errors}")),

@@ -16,7 +16,8 @@
 {{- $permissions := dict
       "loadBalancer" (list "services/status" "weft-bgp")
       "takeover" (list "kube-flannel-cfg" "canal-config")
-      "policy" (list "networkpolicies" "clusternetworkpolicies" "adminnetworkpolicies" "baselineadminnetworkpolicies") -}}
+      "policy" (list "networkpolicies" "clusternetworkpolicies" "adminnetworkpolicies" "baselineadminnetworkpolicies"
+        "ciliumnetworkpolicies" "ciliumclusterwidenetworkpolicies" "globalnetworkpolicies") -}}
 {{- $features := include "weft.features" .container -}}
 {{- $rulesInUse := "" -}}
 {{- /* The running agents keep their permissions. They may also have settings from `kubectl set env`. */ -}}

@@ -19,6 +19,9 @@ const POLICY: &[&str] = &[
     "watch clusternetworkpolicies",
     "list adminnetworkpolicies",
     "list baselineadminnetworkpolicies",
+    "list ciliumnetworkpolicies",
+    "list ciliumclusterwidenetworkpolicies",
+    "list globalnetworkpolicies",
 ];
 const CLUSTER_KEY: &[&str] = &["get secrets weft", "create secrets"];
 

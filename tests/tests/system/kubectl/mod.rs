@@ -27,6 +27,9 @@ case "$*" in
 "get nodes "*) cat nodes ;;
 "get pod -n shop "*" db") printf n3 ;;
 "get pod -n "*" --ignore-not-found "*) ;;
+"api-resources -o name") cat api-resources; exit 1 ;;
+"get ciliumnetworkpolicies.cilium.io "*"!=acknowledged "*) echo shop/db ;;
+"get globalnetworkpolicies.crd.projectcalico.org "*) echo /deny-all ;;
 "get services "*) echo None 10.96.0.10 10.96.0.11 ;;
 "exec "*" agent status -o json") echo "\"role\": \"$(cat "role-$4" || echo founding)\"" ;;
 "exec -i "*" agent ui --until-eof") echo http://127.0.0.1:41000/key/ui; cat ;;
@@ -303,4 +306,28 @@ fn preflight_sends_a_values_file_to_each_agent_on_stdin() -> Result {
     ensure!(!calls.contains("secret") && !calls.contains("/host/only"), "{calls}");
     cluster.set("values.yaml", "MTU=1400")?;
     cluster.expect_rejection(&["preflight", "--values", &path], "is not a values file")
+}
+
+#[test]
+fn preflight_tells_the_agents_about_the_pod_cidr_and_unenforced_policies() -> Result {
+    let cluster = MockCluster::new()?;
+    let controller_manager = "kube-system kube-controller-manager --cluster-cidr=10.244.0.0/16\n";
+    cluster.set("pods", &[PODS, controller_manager].concat())?;
+    cluster.set("nodes", "n2|192.0.2.2\n")?;
+    // The mock fails to list Antrea's policies.
+    let resources = "networkpolicies.networking.k8s.io\nciliumnetworkpolicies.cilium.io\n\
+                     globalnetworkpolicies.crd.projectcalico.org\nnetworkpolicies.crd.antrea.io\n";
+    cluster.set("api-resources", resources)?;
+    cluster.set("agent", "printf '[%s]' \"$@\"")?;
+    let (_, text) = cluster.weft(&["preflight"])?;
+    let policies = "[--unenforced-policy=CiliumNetworkPolicy shop/db]\
+                    [--unenforced-policy=Calico GlobalNetworkPolicy deny-all]\
+                    [--unenforced-policy=Antrea NetworkPolicy ?][--brief]";
+    ensure!(text.contains("[--cluster-cidr=10.244.0.0/16]") && text.contains(policies), "{text}");
+
+    cluster
+        .set("agent", "echo \"error: unexpected argument '--unenforced-policy'\" >&2; exit 64")?;
+    let (code, text) = cluster.weft(&["preflight"])?;
+    ensure!(code == Some(2) && text.contains("pass a newer image"), "{text}");
+    Ok(())
 }
