@@ -77,9 +77,9 @@ fn features_that_are_turned_off_leave_no_table_or_file() -> Result {
 
 #[test]
 fn the_documented_command_recovers_a_node_after_a_rollback() -> Result {
-    let page = manifest::read("docs/operations.md")?;
+    let page = manifest::read("docs/rollback.md")?;
     let command = page.lines().map(str::trim).find(|line| line.starts_with("nft list tables |"));
-    let command = command.context("docs/operations.md has no recovery command")?;
+    let command = command.context("docs/rollback.md has no recovery command")?;
     let mut cluster = start_with_all_features()?;
     let node = cluster.node_mut(1);
     node.terminate()?;
