@@ -56,7 +56,8 @@ fn every_condition_is_explained() -> Result {
     let unknown: Vec<_> = reasons.difference(&headings).collect();
     ensure!(unknown.is_empty(), "{PAGE} has no heading for {unknown:?}");
     let root = manifest::path("");
-    let mut sources = Vec::new();
+    // The rest of `proto` only defines and classifies the reasons.
+    let mut sources = vec![root.join("proto/src/unenforced_policy.rs")];
     for directory in ["agent", "crates"] {
         collect_files(&root.join(directory), "rs", &mut sources)?;
     }

@@ -13,6 +13,7 @@ use weft_tests::services::service;
 use weft_tests::{Cluster, Result, wait_until};
 
 use crate::load_balancer::lab::resource;
+use crate::policy::unenforced::cluster_with_policies;
 
 /// Returns the requests that the API server denied with 403.
 fn denied_requests(api: &weft_tests::ApiServer) -> Vec<String> {
@@ -126,10 +127,21 @@ fn exercise_load_balancer() -> Result<BTreeSet<String>> {
     Ok(api.unused_permissions())
 }
 
+/// Exercises the search for other plugins' policies. Returns the permissions that were not used.
+fn exercise_unenforced_policies() -> Result<BTreeSet<String>> {
+    let mut cluster = cluster_with_policies()?;
+    cluster.node_mut(1).start()?;
+    wait_condition(cluster.node(1), &Reason::PolicyUnsupported)?;
+    let api = cluster.api()?;
+    ensure!(denied_requests(api).is_empty(), "denied: {:?}", denied_requests(api));
+    Ok(api.unused_permissions())
+}
+
 #[test]
 fn every_permission_of_the_manifest_is_used() -> Result {
     let (node, policy) = (exercise_node_lifecycle()?, exercise_network_policy()?);
     let unused = &(&node & &policy) & &exercise_load_balancer()?;
+    let unused = &unused & &exercise_unenforced_policies()?;
     ensure!(unused.is_empty(), "unused permissions: {unused:?}");
     ensure!(!node.is_empty(), "some permissions should be needed only for network policy");
     Ok(())

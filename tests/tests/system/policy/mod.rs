@@ -8,7 +8,7 @@ mod faults;
 mod long_names;
 pub(crate) mod oracle;
 mod own_node;
-mod unenforced;
+pub(crate) mod unenforced;
 mod visibility;
 
 use std::time::{Duration, Instant};

@@ -18,7 +18,7 @@ const CRDS: [(&str, &str, &str, &str); 6] = [
 ];
 
 /// Returns a stopped cluster with the CRDs, and an object `old-INDEX` of each.
-fn cluster_with_policies() -> Result<Cluster> {
+pub(crate) fn cluster_with_policies() -> Result<Cluster> {
     let cluster = Cluster::builder().nodes(1).kubernetes().stopped().start()?;
     for (index, (api_version, plural, kind, namespace)) in CRDS.into_iter().enumerate() {
         cluster.api()?.add_custom_resource(api_version, plural, kind, !namespace.is_empty());
