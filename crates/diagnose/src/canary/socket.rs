@@ -15,7 +15,7 @@ use weft_dataplane::canary_link::CANARY_MAC;
 use weft_dataplane::read_sink;
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
-use weft_netlink::conntrack::{self, Tuple};
+use weft_netlink::conntrack::{self, Entry, Tuple};
 use weft_netlink::packet_socket::PacketSocket;
 use weft_netlink::socket::NetlinkSocket;
 use weft_proto::names::PROBE_PORT;
@@ -39,7 +39,7 @@ pub(super) const SNAPSHOT_LEN: usize = 128;
 pub(super) struct CanarySocket {
     pub link: u32,
     socket: AsyncFd<PacketSocket>,
-    /// Selects the source ports in turn, so that no probe meets the conntrack entry of an earlier one.
+    /// Selects the source ports in turn, so that a probe rarely meets the conntrack entry of an earlier one.
     flow_count: AtomicU16,
     state: Mutex<State>,
 }
@@ -131,6 +131,7 @@ impl CanarySocket {
         port: u16,
         token: u32,
     ) -> impl Future<Output = Response> + '_ {
+        self.delete_earlier_entry(probe, port);
         let (sender, reply) = oneshot::channel();
         lock(&self.state).pending.insert(token, (probe, Some(sender)));
         let (pending, sent_at) = (PendingToken { socket: self, token }, Instant::now());
@@ -148,6 +149,22 @@ impl CanarySocket {
         }
     }
 
+    /// Deletes the conntrack entry that an earlier probe has left, usually one of the agent's previous
+    /// run. With it, the flow would pass a rule that drops new connections.
+    fn delete_earlier_entry(&self, probe: Probe, port: u16) {
+        if let Some(entry) = self.read_entry(probe, port)
+            && let Err(error) = conntrack::delete(&mut lock(&self.state).netfilter, [entry.key()])
+        {
+            tracing::debug!(%error, "cannot delete the conntrack entry of an earlier probe");
+        }
+    }
+
+    fn read_entry(&self, probe: Probe, port: u16) -> Option<Entry> {
+        let request =
+            Tuple::new(probe.protocol_number(), SocketAddr::new(probe.from, port), probe.to);
+        conntrack::get(&mut lock(&self.state).netfilter, request).ok()?
+    }
+
     async fn wait_for_sink(&self, probe: Probe, port: u16) {
         let Some(table) = probe.sink() else { return std::future::pending().await };
         let read_ports = || read_sink(&mut lock(&self.state).netfilter, table).unwrap_or_default();
@@ -158,10 +175,7 @@ impl CanarySocket {
 
     /// Returns how the host has translated a probe's flow, if conntrack knows it.
     pub(super) fn read_translation(&self, probe: Probe, port: u16) -> Option<Translation> {
-        let request =
-            Tuple::new(probe.protocol_number(), SocketAddr::new(probe.from, port), probe.to);
-        let entry = conntrack::get(&mut lock(&self.state).netfilter, request).ok()??;
-        let Tuple { source: server, destination: client, .. } = entry.reply;
+        let Tuple { source: server, destination: client, .. } = self.read_entry(probe, port)?.reply;
         Some(Translation {
             endpoint: (server != probe.to).then_some(server),
             snat_port: (client.ip() != probe.from).then_some(client.port()),

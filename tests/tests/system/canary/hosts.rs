@@ -2,6 +2,7 @@
 
 use anyhow::ensure;
 use weft_proto::api::Reason;
+use weft_proto::names::{ALL_CANARY_PORTS, PROBE_PORT};
 use weft_tests::conditions::{CONDITION_TIMEOUT, find_condition, wait_condition, wait_healthy};
 use weft_tests::{Cluster, Result, wait_until};
 
@@ -50,6 +51,27 @@ fn a_firewall_between_a_node_and_its_pods_is_named() -> Result {
             &["fail to the host.", rule, "iifname \"weft*\" accept"],
         ),
     ])
+}
+
+/// An agent that restarts cannot know which source ports its previous run has used.
+#[test]
+fn conntrack_entries_of_earlier_probes_do_not_hide_a_firewall() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let node = cluster.node(1);
+    let canary = wait_verified(node, 5)?.addresses[0];
+    node.freeze()?;
+    let (first, last) = (ALL_CANARY_PORTS.start(), ALL_CANARY_PORTS.end());
+    let entry = format!(
+        "-I -p udp -s {canary} -d {canary} --sport %g --dport {PROBE_PORT} -t 600 -u SEEN_REPLY"
+    );
+    let script = format!(
+        "conntrack --flush && seq -f '{entry}' {first} {last} | conntrack --load-file - && \
+         nft 'table ip other {{ chain c {{ type filter hook forward priority 0; \
+              ip daddr {canary} meta l4proto udp ct state new drop; }}; }}'"
+    );
+    node.exec(&["sh", "-c", &script])?;
+    node.thaw()?;
+    wait_for_failure(node, &["within the node", "UDP"]).map(drop)
 }
 
 #[test]
