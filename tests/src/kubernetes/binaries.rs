@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 /// The Kubernetes version that is installed by default.
 const DEFAULT_VERSION: &str = "1.34.3";
@@ -52,6 +52,17 @@ impl Binaries {
     /// Locates the binaries for a cluster that kubeadm sets up.
     pub fn with_kubeadm() -> Result<Self> {
         Self::with(&[API_BINARIES, CLUSTER_BINARIES, KUBEADM_BINARIES].concat(), "")
+    }
+
+    /// Replaces Debian 12's containerd 1.6 with containerd 2 from Debian sid, which the first call
+    /// unpacks into the cache.
+    pub(crate) fn use_containerd_2(mut self) -> Result<Self> {
+        let directory = crate::binaries::cache()?.join("containerd-2");
+        let mut unpack = Command::new("bash");
+        unpack.arg(crate::manifest::path("tests/unpack-debian")).args(["--suite", "sid"]);
+        ensure!(unpack.arg(&directory).arg("containerd").status()?.success(), "{unpack:?} failed");
+        self.directories.insert(0, directory.join("usr/bin"));
+        Ok(self)
     }
 
     fn with(names: &[&'static str], option: &str) -> Result<Self> {

@@ -169,6 +169,7 @@ impl KubeCluster {
             underlay: self.netns.clone(),
             bridge: BRIDGE.to_owned(),
             families: self.options.families,
+            distribution: self.options.distribution,
             credentials: self.server.as_ref().map(|server| node::Credentials {
                 url: server.url(),
                 certificate: server.certificate(),

@@ -8,6 +8,7 @@
 pub mod api;
 pub mod binaries;
 pub mod cluster;
+pub mod distribution;
 pub mod family;
 pub mod flannel;
 pub mod images;

@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
+use tokio::runtime::Runtime;
 use weft_lab::netns::Netns;
 
+use super::api::PORTS;
 use super::binaries::Version;
+use super::distribution::Distribution;
 use super::family::{Family, join_families};
 use super::images::PAUSE;
 use super::kubectl::{kubeconfig, write_json};
@@ -42,6 +45,7 @@ pub(crate) struct Spec {
     pub(crate) underlay: Netns,
     pub(crate) bridge: String,
     pub(crate) families: &'static [Family],
+    pub(crate) distribution: Option<&'static Distribution>,
     /// `None` on a node that kubeadm sets up.
     pub(crate) credentials: Option<Credentials>,
 }
@@ -60,11 +64,13 @@ pub(crate) struct Credentials {
 pub struct KubeNode {
     spec: Spec,
     process: Option<Process>,
+    /// The distribution's local load balancer for the API server.
+    api_proxy: Option<Runtime>,
 }
 
 impl KubeNode {
     pub(crate) fn new(spec: Spec) -> Result<Self> {
-        let node = Self { spec, process: None };
+        let node = Self { spec, process: None, api_proxy: None };
         node.configure()?;
         Ok(node)
     }
@@ -234,7 +240,7 @@ impl KubeNode {
         spec.netns.ip(&lines)?;
         // This flag is required up to 1.23 and was removed in 1.27.
         let runtime = if spec.kubelet.number < (1, 24) { "--container-runtime=remote" } else { "" };
-        let env = [
+        let mut env = vec![
             ("NODE", spec.name.clone()),
             ("ADDRESSES", join_families(spec.families, |family| self.address(family))),
             ("KUBELET", runtime.to_owned()),
@@ -246,6 +252,16 @@ impl KubeNode {
             ("BIN", spec.binaries.display().to_string()),
             ("IMAGES", spec.images.display().to_string()),
         ];
+        if let Some(distribution) = spec.distribution {
+            let Distribution { name, pod_cidr, service_cidr, local_api_port, .. } = distribution;
+            env.push(("DISTRIBUTION", name.to_lowercase()));
+            env.push(("CLUSTER_CIDRS", format!("{pod_cidr},{service_cidr}")));
+            // The first node's API server may have that port itself.
+            if (spec.number, *local_api_port) != (1, PORTS[0]) {
+                let server = (Family::V4.node(1), PORTS[0]).into();
+                self.api_proxy = Some(distribution.start_api_proxy(&spec.netns, server)?);
+            }
+        }
         let argv = ["bash".to_owned(), SCRIPT.to_owned()];
         self.process = Some(Process::start(None, &self.boot_log(), &argv, &env)?);
         Ok(())
@@ -291,6 +307,7 @@ impl KubeNode {
 
     /// Simulates a power loss: kills all processes at once and discards everything except the disk.
     pub fn power_off(&mut self) -> Result<()> {
+        self.api_proxy = None;
         let Some(mut process) = self.process.take() else { return Ok(()) };
         let init = find_init_pid(process.id());
         process.kill();

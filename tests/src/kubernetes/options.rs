@@ -3,6 +3,7 @@
 use anyhow::{Result, bail};
 
 use super::binaries::Binaries;
+use super::distribution::Distribution;
 use super::family::Family;
 
 /// The mode of kube-proxy; by default nftables, or iptables before Kubernetes 1.31.
@@ -18,6 +19,8 @@ pub(crate) struct Options {
     pub(crate) proxy: Option<String>,
     /// Address families of nodes, Services and pods. The first is the primary family.
     pub(crate) families: &'static [Family],
+    /// The distribution that the cluster imitates.
+    pub(crate) distribution: Option<&'static Distribution>,
 }
 
 impl Options {
@@ -36,6 +39,6 @@ impl Options {
             "6" => &[Family::V6],
             other => bail!("{FAMILY_VAR} must be 4, dual or 6, not {other}"),
         };
-        Ok(Self { proxy: Some(env_or(PROXY_VAR, default_proxy)), families })
+        Ok(Self { proxy: Some(env_or(PROXY_VAR, default_proxy)), families, distribution: None })
     }
 }

@@ -11,8 +11,10 @@ use serde_json::{Value, json};
 use super::KubeCluster;
 use crate::kubernetes::api::{PORTS, start_etcd};
 use crate::kubernetes::binaries::Binaries;
+use crate::kubernetes::distribution::Distribution;
 use crate::kubernetes::family::{Family, join_families};
 use crate::kubernetes::images;
+use crate::kubernetes::kubectl::write_json;
 use crate::kubernetes::options::Options;
 use crate::manifest;
 
@@ -22,6 +24,8 @@ const COREDNS_TAG: &str = "v1.8.4";
 const BOOTSTRAP_TOKEN: &str = "abcdef.0123456789abcdef";
 const ETCD_TAG: &str = "3.4.23";
 const PATCH_DIRECTORY: &str = "/etc/kubernetes/patches";
+/// kubeadm mounts this file's directory in the API server's pod.
+const ADMISSION_CONFIG: &str = "/etc/kubernetes/pki/admission.json";
 /// Encrypts the certificates that further control plane nodes download.
 const CERTIFICATE_KEY: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 /// Replaces kubeadm's Corefile, which has options that this CoreDNS lacks and forwards queries to
@@ -101,8 +105,30 @@ impl KubeCluster {
     /// `addon/kube-proxy`.
     pub fn start_with_kubeadm_without_kube_proxy(nodes: u8, archives: &[PathBuf]) -> Result<Self> {
         let binaries = Binaries::with_kubeadm()?;
-        let options = Options { families: &[Family::V4], proxy: None };
+        let options = Options { families: &[Family::V4], proxy: None, distribution: None };
         Self::run_kubeadm(binaries, options, nodes, archives, None)
+    }
+
+    /// Starts an IPv4 cluster with containerd 2 and without kube-proxy that imitates `distribution`.
+    pub fn start_imitation(
+        distribution: &'static Distribution,
+        nodes: u8,
+        archives: &[PathBuf],
+    ) -> Result<Self> {
+        let binaries = Binaries::with_kubeadm()?.use_containerd_2()?;
+        let options =
+            Options { families: &[Family::V4], proxy: None, distribution: Some(distribution) };
+        let cluster =
+            Self::run_kubeadm(binaries, options, nodes, archives, Some(distribution.pod_cidr))?;
+        // weft would read the pod CIDR from this ConfigMap, which only kubeadm's clusters have.
+        cluster.kubectl.run(&["delete", "-n", "kube-system", "configmap/kubeadm-config"])?;
+        // kubeadm itself excludes the control plane from load balancers.
+        let label = |label| cluster.kubectl.run(&["label", "node", cluster.node(1).name(), label]);
+        label("node.kubernetes.io/exclude-from-external-load-balancers-")?;
+        for added in distribution.control_plane_labels {
+            label(added)?;
+        }
+        Ok(cluster)
     }
 
     fn run_kubeadm(
@@ -184,7 +210,7 @@ impl KubeCluster {
         // The preflight checks pull images and expect systemd.
         let mut skipped_phases = vec!["preflight"];
         skipped_phases.extend(self.options.proxy.is_none().then_some("addon/kube-proxy"));
-        let documents = [
+        let mut documents = [
             json!({
                 "apiVersion": API_VERSION,
                 "kind": "InitConfiguration",
@@ -211,6 +237,16 @@ impl KubeCluster {
             node.kubelet_config(),
             node.kube_proxy_config(),
         ];
+        if let Some(distribution) = self.options.distribution {
+            write_json(&node.file(ADMISSION_CONFIG), &distribution.admission_config())?;
+            let [_, cluster, kubelet, _] = &mut documents;
+            cluster["networking"]["serviceSubnet"] = json!(distribution.service_cidr);
+            cluster["apiServer"] = json!({
+                "certSANs": ["127.0.0.1", "localhost"],
+                "extraArgs": [{"name": "admission-control-config-file", "value": ADMISSION_CONFIG}],
+            });
+            kubelet["clusterDNS"] = json!([distribution.dns_service()?]);
+        }
         let text = documents.each_ref().map(Value::to_string).join("\n---\n");
         fs::write(node.file("etc/kubeadm.yaml"), text)?;
         node.exec(&command)?;

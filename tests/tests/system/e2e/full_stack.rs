@@ -22,24 +22,28 @@ use super::tools::WebUi;
 use super::{CLUSTER_TIMEOUT, agent_log_tails, ingress, reachability, workloads};
 use crate::load_balancer::lab::resource;
 
+const PAGE: &str = "docs/full-stack.md";
+const VALUES_FILES: &[&str] =
+    &["examples/full-stack/values.yaml", "examples/full-stack/settings.yaml"];
 const MAX_COMMANDS: usize = 5;
 /// The last byte of the first and the last address in `LOAD_BALANCER_RANGE`.
 const RANGE_HOSTS: [u8; 2] = [200, 209];
 
 /// A copy of the files that the guide uses, with the addresses of a cluster.
-struct Checkout<'a> {
+pub(super) struct Checkout<'a> {
     cluster: &'a KubeCluster,
     directory: PathBuf,
 }
 
 impl<'a> Checkout<'a> {
-    fn create(cluster: &'a KubeCluster) -> Result<Self> {
+    /// Copies the files, and replaces the example addresses in `edited_files`.
+    pub(super) fn create(cluster: &'a KubeCluster, edited_files: &[&str]) -> Result<Self> {
         let checkout = Self { cluster, directory: cluster.directory().join("checkout") };
         fs::create_dir_all(&checkout.directory)?;
         let mut copy = Command::new("cp");
         copy.arg("-r").args(["deploy", "examples"].map(manifest::path)).arg(&checkout.directory);
         ensure!(copy.status()?.success(), "{copy:?}");
-        for file in ["examples/full-stack/values.yaml", "examples/full-stack/settings.yaml"] {
+        for file in edited_files {
             let edited = checkout.replace_addresses(&manifest::read(file)?);
             fs::write(checkout.directory.join(file), edited)?;
         }
@@ -54,7 +58,7 @@ impl<'a> Checkout<'a> {
             .replace("192.0.2.240-192.0.2.250", &format!("{first}-{last}"))
     }
 
-    fn run(&self, command: &str) -> Result<String> {
+    pub(super) fn run(&self, command: &str) -> Result<String> {
         self.cluster.kubectl().run_shell(&self.replace_addresses(command), &self.directory)
     }
 }
@@ -64,8 +68,8 @@ fn url_host(address: IpAddr) -> String {
 }
 
 /// Returns the lines of all shell blocks between `heading` and the next heading.
-fn commands_under(heading: &str) -> Result<Vec<String>> {
-    let page = manifest::read("docs/full-stack.md")?;
+pub(super) fn commands_under(page: &str, heading: &str) -> Result<Vec<String>> {
+    let page = manifest::read(page)?;
     let (_, rest) = page.split_once(&format!("# {heading}\n")).context("no such heading")?;
     let section = rest.split("\n#").next().unwrap_or_default();
     let blocks = section.split("```sh").skip(1).filter_map(|block| block.split("```").next());
@@ -80,7 +84,7 @@ fn commands_under(heading: &str) -> Result<Vec<String>> {
 #[ignore = "needs Kubernetes: make e2e"]
 fn a_new_cluster_with_helm() -> Result {
     let mut report = Report::new("The full stack on a new cluster, with Helm");
-    let cluster = install_on_new_cluster(&mut report, &commands_under("New cluster")?)?;
+    let cluster = install_on_new_cluster(&mut report, &commands_under(PAGE, "New cluster")?)?;
     report.step("an AddressPool needs no further command", || create_pool(&cluster));
     report.step("without the features, their permissions go", || withdraw_permissions(&cluster));
     report.finish()
@@ -90,8 +94,8 @@ fn a_new_cluster_with_helm() -> Result {
 #[ignore = "needs Kubernetes: make e2e"]
 fn a_new_cluster_with_kustomize() -> Result {
     let mut report = Report::new("The full stack on a new cluster, with Kustomize");
-    let mut commands = commands_under("New cluster")?;
-    commands.splice(1..2, commands_under("With Kustomize")?);
+    let mut commands = commands_under(PAGE, "New cluster")?;
+    commands.splice(1..2, commands_under(PAGE, "With Kustomize")?);
     install_on_new_cluster(&mut report, &commands)?;
     report.finish()
 }
@@ -105,7 +109,7 @@ fn install_on_new_cluster(report: &mut Report, commands: &[String]) -> Result<Ku
         let components = cluster.describe_versions()?;
         Ok((cluster, components))
     })?;
-    let checkout = Checkout::create(&cluster)?;
+    let checkout = Checkout::create(&cluster, VALUES_FILES)?;
     for command in commands {
         let name = Vec::from_iter(command.split(' ').take(3)).join(" ");
         report.required_step(&name, || {
@@ -129,7 +133,7 @@ fn install_on_new_cluster(report: &mut Report, commands: &[String]) -> Result<Ku
 }
 
 /// Runs one command of the guide, or its stand-in if it needs the Internet, and checks the result.
-fn follow(checkout: &Checkout<'_>, command: &str) -> Result<String> {
+pub(super) fn follow(checkout: &Checkout<'_>, command: &str) -> Result<String> {
     let cluster = checkout.cluster;
     match Vec::from_iter(command.split(' '))[..] {
         ["make", "push", _] => Ok("stand-in: the nodes have the image".to_owned()),
@@ -156,14 +160,14 @@ fn follow(checkout: &Checkout<'_>, command: &str) -> Result<String> {
     }
 }
 
-fn start_ingress(cluster: &KubeCluster) -> Result {
+pub(super) fn start_ingress(cluster: &KubeCluster) -> Result {
     ingress::start(cluster, cluster.node(1), &cluster.nodes()[1..])?;
     let spec = json!({"type": "LoadBalancer", "ipFamilyPolicy": "SingleStack"});
     cluster.kubectl().apply(&[pods::service("public", "ingress", &spec)]).map(drop)
 }
 
 /// Waits until weft has assigned an address to the ingress, and returns it.
-fn wait_for_address(cluster: &KubeCluster) -> Result<String> {
+pub(super) fn wait_for_address(cluster: &KubeCluster) -> Result<String> {
     let mut address = String::new();
     cluster.kubectl().wait("a LoadBalancer IP", CLUSTER_TIMEOUT, || {
         let service = cluster.kubectl().get(&["service/public"])?;
@@ -194,7 +198,7 @@ fn wait_for_map(cluster: &KubeCluster) -> Result<String> {
     Ok(format!("the map shows {client} → ingress → shop"))
 }
 
-fn wait_full_stack(cluster: &KubeCluster) -> Result {
+pub(super) fn wait_full_stack(cluster: &KubeCluster) -> Result {
     wait_nodes(cluster, "the service proxy and the load balancer", |_, status| {
         let is_serving = status.services.is_some() && status.load_balancer.is_some();
         Ok(is_serving && status.health == Health::Ok)
@@ -276,10 +280,10 @@ fn a_running_cluster() -> Result {
         ])?;
         Ok(((cluster, address), kind.to_owned()))
     })?;
-    let (kubectl, checkout) = (cluster.kubectl(), Checkout::create(&cluster)?);
+    let (kubectl, checkout) = (cluster.kubectl(), Checkout::create(&cluster, VALUES_FILES)?);
     report.required_step("migrate from flannel", || migrate(&cluster))?;
     report.required_step("turn the features on", || {
-        let commands = commands_under("Running cluster")?;
+        let commands = commands_under(PAGE, "Running cluster")?;
         for command in commands.iter().filter(|command| !command.contains("metallb-system")) {
             checkout.run(command)?;
         }

@@ -10,6 +10,7 @@
 mod churn;
 mod dead_node;
 mod disruptions;
+mod distributions;
 mod dns;
 mod domain_names;
 mod every_feature;

@@ -276,7 +276,7 @@ impl ReachabilityChecks<'_> {
     fn pod_to_api(&self) -> Result<usize> {
         // The `kubernetes` service has only one address, even in a dual-stack cluster.
         let at = if self.cluster.families().first() == Some(&self.family) {
-            SocketAddr::new(self.family.api_service(), 443)
+            Service::fetch(self.cluster, "kubernetes")?.at(self.family, 443)?
         } else {
             self.cluster.api(self.family)
         };
