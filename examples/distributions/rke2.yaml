@@ -2,8 +2,6 @@
 env:
   # Replace this with unused addresses in the nodes' subnet, outside the range of any DHCP server.
   LOAD_BALANCER_RANGE: 192.0.2.240-192.0.2.250
-  # Must equal the servers' `cluster-cidr`. You cannot change it later.
-  IPALLOC_RANGE: 10.42.0.0/16
   # The API server on servers, and RKE2's load balancer for it on agents.
   KUBE_APISERVER: https://127.0.0.1:6443
   SERVICE_PROXY: "on"

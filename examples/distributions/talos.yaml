@@ -2,8 +2,6 @@
 env:
   # Replace this with unused addresses in the nodes' subnet, outside the range of any DHCP server.
   LOAD_BALANCER_RANGE: 192.0.2.240-192.0.2.250
-  # Must equal `podSubnets` in the machine configuration. You cannot change it later.
-  IPALLOC_RANGE: 10.244.0.0/16
   # KubePrism, Talos' load balancer for the API server on every node.
   KUBE_APISERVER: https://127.0.0.1:7445
   SERVICE_PROXY: "on"
