@@ -8,6 +8,7 @@ mod faults;
 mod long_names;
 pub(crate) mod oracle;
 mod own_node;
+mod rewrites;
 pub(crate) mod unenforced;
 mod visibility;
 
