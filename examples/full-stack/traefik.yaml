@@ -16,3 +16,9 @@ providers:
     nativeLBByDefault: true
   kubernetesCRD:
     nativeLBByDefault: true
+  # These settings apply once you enable the provider. See docs/full-stack.md, "Gateway API".
+  kubernetesGateway:
+    nativeLBByDefault: true
+# The Gateway is in gateway.yaml. The chart still creates the GatewayClass.
+gateway:
+  enabled: false

@@ -271,6 +271,11 @@ impl KubeCluster {
         Ok(())
     }
 
+    /// Imports an image with the binary `/bin/traefik` on all nodes. It is too large to preload.
+    pub fn import_traefik(&self, reference: &str) -> Result<()> {
+        self.import_image(reference, &[("bin/traefik".to_owned(), self.binaries.path("traefik"))])
+    }
+
     /// Returns the directory with all files of this cluster.
     pub fn directory(&self) -> &Path {
         self.env.data_dir()

@@ -22,7 +22,7 @@ use super::{CLUSTER_TIMEOUT, is_short};
 const VICTIM: usize = 3;
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(20);
 /// Shorter than the first retransmission of a SYN, so that every lost packet is a failure.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// An outage has ended when no attempt has failed for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(8);
 /// A query for the A record of `kubernetes.default.svc.cluster.local`.
@@ -100,7 +100,10 @@ pub(super) fn query(to: SocketAddr) -> bool {
 
 /// Starts attempts at a fixed rate until none has failed for [`QUIET_PERIOD`]. Returns when the last
 /// failed one began. The threads of the attempts inherit the caller's network namespace.
-fn find_last_failure(attempt: fn(SocketAddr) -> bool, to: SocketAddr) -> Result<Option<Instant>> {
+pub(super) fn find_last_failure(
+    attempt: fn(SocketAddr) -> bool,
+    to: SocketAddr,
+) -> Result<Option<Instant>> {
     let (start, mut last_failure) = (Instant::now(), None);
     let (failures, failed) = std::sync::mpsc::channel();
     while last_failure.unwrap_or(start).elapsed() < QUIET_PERIOD {

@@ -22,8 +22,8 @@ use super::tools::WebUi;
 use super::{CLUSTER_TIMEOUT, agent_log_tails, ingress, reachability, workloads};
 use crate::load_balancer::lab::resource;
 
-const PAGE: &str = "docs/full-stack.md";
-const VALUES_FILES: &[&str] =
+pub(super) const PAGE: &str = "docs/full-stack.md";
+pub(super) const VALUES_FILES: &[&str] =
     &["examples/full-stack/values.yaml", "examples/full-stack/settings.yaml"];
 const MAX_COMMANDS: usize = 5;
 /// The last byte of the first and the last address in `LOAD_BALANCER_RANGE`.

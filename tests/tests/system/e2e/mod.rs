@@ -8,6 +8,7 @@
 //! mode and the address families.
 
 mod churn;
+mod custom_resources;
 mod dead_node;
 mod disruptions;
 mod distributions;
@@ -18,6 +19,7 @@ mod external_host;
 mod firewall;
 mod fixed_addresses;
 mod full_stack;
+mod gateway_api;
 mod helm;
 mod ingress;
 mod kubeadm;
