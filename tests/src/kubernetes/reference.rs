@@ -22,7 +22,7 @@ fn subnet(family: Family, number: u8) -> String {
 }
 
 /// Copies the plugins to a node.
-pub(super) fn copy(node: &KubeNode) -> Result<()> {
+pub fn copy(node: &KubeNode) -> Result<()> {
     for name in ["bridge", "host-local", "loopback", "portmap", "tuning"] {
         fs::copy(Path::new(PLUGIN_DIR).join(name), node.file("opt/cni/bin").join(name))
             .with_context(|| {

@@ -8,6 +8,7 @@
 //! mode and the address families.
 
 mod churn;
+mod cilium;
 mod custom_resources;
 mod dead_node;
 mod disruptions;
