@@ -101,7 +101,8 @@ fn follow(cluster: &KubeCluster, checkout: &Checkout<'_>, command: &str) -> Resu
             let image = text(manifest.daemonset_mut()?, "/spec/template/spec/containers/0/image");
             let output = checkout.run(&format!("! {} 2>&1", command.replace("IMAGE", image)))?;
             println!("{output}");
-            let announced = ["05-cilium.conflist", "10.244.0.0/24"];
+            let announced =
+                ["05-cilium.conflist", "10.244.0.0/24", "CiliumNetworkPolicy default/shop"];
             ensure!(announced.iter().all(|cause| output.contains(cause)), "{output}");
             Ok(format!("fails with {announced:?}"))
         }
