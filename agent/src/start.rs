@@ -257,8 +257,7 @@ async fn serve(mut config: Config) -> Result<StopReason> {
         Some(ended) = running.tasks.join_next() => Err(ended),
     };
     tracing::info!("stopping; the data plane is left in place");
-    // A feature may have come into use since the last periodic update.
-    running.reporter.rollout.update(&running.reporter.status()).await;
+    running.reporter.rollout.flush(&running.reporter.status()).await;
     running.tasks.abort_all();
     fast_path.retire_connections();
     running.policy.flush_policy_cache();

@@ -34,6 +34,8 @@ const SETTLING_PERIOD: Duration = Duration::from_secs(15);
 const UPDATES_WHILE_SETTLING: u32 = 20;
 /// For this time after a change, a return to the exact previous settings is an undo, and no loss.
 const UNDO_PERIOD: Duration = Duration::from_secs(24 * 3600);
+/// How long a slow disk may delay the rest of the shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Reduces the cluster key's hash to 16 bits, which reveal a change but not the key. It is a prime, so
 /// that the result depends on all bits of the hash.
 const KEY_HASH_MODULUS: u64 = 65_521;
@@ -286,8 +288,16 @@ impl RolloutGate {
         ))
     }
 
+    /// Stores the record as the agent stops, because a feature may have come into use since the last update.
+    pub(crate) async fn flush(&self, status: &Status) {
+        if tokio::time::timeout(FLUSH_TIMEOUT, self.update(status)).await.is_err() {
+            tracing::warn!("stopping without waiting for {} to be written", self.path.display());
+        }
+    }
+
     /// Updates the gate from a status, and stores the record if it has changed.
-    pub(crate) async fn update(&self, status: &Status) {
+    async fn update(&self, status: &Status) {
+        let mut stored = self.stored.lock().await;
         let has_reached_api_server =
             self.kube.as_ref().is_some_and(Kube::has_reached_configured_server);
         // The status does not list members that have refused this agent since it started.
@@ -297,7 +307,6 @@ impl RolloutGate {
         let in_use = Some(in_use.map(|switch| switch.name.to_owned()).collect());
         let record = lock(&self.gate).update(&checks, self.started.elapsed()).cloned();
         let record = record.map(|record| Record { in_use, ..record });
-        let mut stored = self.stored.lock().await;
         let Some(record) = record.filter(|record| *record != *stored) else { return };
         let path = self.path.clone();
         let write = move || files::replace_json(&path, &record).map(|()| record);
