@@ -8,17 +8,19 @@ mod jobs;
 use std::io::Write;
 use std::net::IpAddr;
 use std::process::{Command, Output as ProcessOutput, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use weft_commands::files::{bundle, read_files};
 use weft_commands::helm_values::HelmValues;
-use weft_commands::terminal::{color_verdicts, use_color};
+use weft_commands::terminal::{color_verdicts, print_stderr, use_color};
 use weft_commands::{EX_USAGE, MAX_PREFLIGHT_NODES, Output, PreflightArgs, Ticker, short_name};
 
 use crate::agents::{AgentPod, Agents, parse_rows};
 use crate::arguments::Invocation;
 use crate::kubectl::{Kubectl, read_output, spawn};
+use cluster::NEWER_FLAGS;
 use jobs::{Jobs, PodTemplate};
 
 const DEFAULT_NAMESPACE: &str = "kube-system";
@@ -43,6 +45,8 @@ struct Runner<'a> {
     /// The values files. They go to the agent's stdin, because the API server may log arguments.
     input: Option<Vec<u8>>,
     has_all_nodes: bool,
+    /// Whether an agent has run the checks without [`NEWER_FLAGS`].
+    has_older_agent: AtomicBool,
 }
 
 pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
@@ -76,7 +80,13 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
     if input.is_some() {
         arguments.push("--values=-".to_owned());
     }
-    let runner = Runner { kubectl, arguments, input, has_all_nodes: invocation.node.is_none() };
+    let runner = Runner {
+        kubectl,
+        arguments,
+        input,
+        has_all_nodes: invocation.node.is_none(),
+        has_older_agent: AtomicBool::new(false),
+    };
     let progress = Ticker::start_on_terminal("checking the nodes");
     let mut results = Vec::new();
     for group in split_into_groups(&nodes) {
@@ -101,6 +111,12 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
         Output::Text if use_color() => color_verdicts(&format_text(&nodes, &results)),
         Output::Text => format_text(&nodes, &results),
     })?;
+    if runner.has_older_agent.into_inner() {
+        print_stderr(
+            "Not checked: the Nodes' podCIDRs, and the policies that weft does not enforce. That \
+             needs an image of version 0.3.0 or later, which you can pass with --image.",
+        );
+    }
     Ok(exit_code(&results))
 }
 
@@ -162,9 +178,19 @@ impl Runner<'_> {
         let exec = &|index: usize| match &pods[index] {
             Err(why) => Ok(Err(why.clone())),
             Ok(pod) => {
-                let mut command = pod.exec(self.kubectl, self.input.is_some());
-                command.args(&self.arguments).args(flag(index));
-                interpret(&run_with_input(command, self.input.as_deref().unwrap_or_default())?)
+                let run = |arguments: &[String]| {
+                    let mut command = pod.exec(self.kubectl, self.input.is_some());
+                    command.args(arguments).args(flag(index));
+                    run_with_input(command, self.input.as_deref().unwrap_or_default())
+                };
+                let output = run(&self.arguments)?;
+                if !NEWER_FLAGS.iter().any(|flag| rejects_flag(&output, flag)) {
+                    return interpret(&output);
+                }
+                self.has_older_agent.store(true, Ordering::Relaxed);
+                let mut known = self.arguments.clone();
+                known.retain(|it| !NEWER_FLAGS.iter().any(|flag| it.starts_with(flag)));
+                interpret(&run(&known)?)
             }
         };
         thread::scope(|scope| {
@@ -199,25 +225,23 @@ fn run_with_input(mut command: Command, input: &[u8]) -> Result<ProcessOutput> {
     })
 }
 
+fn rejects_flag(output: &ProcessOutput, flag: &str) -> bool {
+    String::from_utf8_lossy(&output.stderr).contains(&format!("unexpected argument '{flag}"))
+}
+
 fn interpret(output: &ProcessOutput) -> Result<NodeResult> {
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let errors = stderr.lines().filter(|line| !line.starts_with("command terminated with"));
     let errors = errors.collect::<Vec<_>>().join(" ");
-    let rejects = |flag: &str| errors.contains(&format!("unexpected argument '{flag}"));
     Ok(match output.status.code().and_then(|code| u8::try_from(code).ok()) {
         Some(EX_USAGE) if errors.contains("unrecognized subcommand") => {
             Err("this version of the agent has no preflight: pass a newer image with --image"
                 .into())
         }
-        Some(EX_USAGE) if rejects("--values") => {
+        Some(EX_USAGE) if rejects_flag(output, "--values") => {
             Err("this version of the agent cannot read a values file: use --set".into())
         }
-        Some(EX_USAGE) if cluster::NEWER_FLAGS.iter().any(|flag| rejects(flag)) => Err(
-            "this version of the agent cannot check the cluster's pod CIDR and policies: pass a \
-                 newer image with --image"
-                .into(),
-        ),
         Some(EX_USAGE) => bail!("{errors}"),
         Some(code) if code == 0 || code <= EXIT_UNKNOWN && !stdout.is_empty() => Ok((code, stdout)),
         _ => Err(format!("cannot run the check: {errors}")),

@@ -325,9 +325,10 @@ fn preflight_tells_the_agents_about_the_pod_cidr_and_unenforced_policies() -> Re
                     [--unenforced-policy=Antrea NetworkPolicy ?][--brief]";
     ensure!(text.contains("[--cluster-cidr=10.244.0.0/16]") && text.contains(policies), "{text}");
 
-    cluster
-        .set("agent", "echo \"error: unexpected argument '--unenforced-policy'\" >&2; exit 64")?;
+    let older_agent = r#"case "$*" in *--unenforced-policy*)
+        echo "error: unexpected argument '--unenforced-policy' found" >&2; exit 64 ;; esac"#;
+    cluster.set("agent", older_agent)?;
     let (code, text) = cluster.weft(&["preflight"])?;
-    ensure!(code == Some(2) && text.contains("pass a newer image"), "{text}");
+    ensure!(code == Some(0) && text.contains("Not checked: the Nodes' podCIDRs"), "{text}");
     Ok(())
 }
