@@ -2,7 +2,7 @@
 env:
   # Replace this with unused addresses in the nodes' subnet, outside the range of any DHCP server.
   LOAD_BALANCER_RANGE: 192.0.2.240-192.0.2.250
-  # Must equal the servers' `cluster-cidr`. You cannot change it later.
+  # Must equal the servers' `cluster-cidr`. Later, you can only add to it.
   IPALLOC_RANGE: 10.42.0.0/16
   # Every node reaches the API server here. Port 6443 is open only on servers.
   KUBE_APISERVER: https://127.0.0.1:6444
