@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use weft_proto::api::Reason;
 use weft_proto::api::canary::{CheckState, PodPath};
+use weft_proto::api::{Condition, Reason};
 use weft_tests::conditions::find_condition;
 use weft_tests::kubernetes::kubectl::text;
 use weft_tests::kubernetes::pods::{self, PodNetns};
@@ -53,7 +53,13 @@ impl Testbed {
         self.client.run(|| query(self.server))
     }
 
-    /// Waits until n1's check has this state, and the pod resolves names.
+    fn find_alarm(&self) -> Result<Option<Condition>> {
+        let statuses = self.cluster.nodes().iter().map(|node| NodeAgent(node).status());
+        let statuses = statuses.collect::<Result<Vec<_>>>()?;
+        Ok(statuses.iter().find_map(|status| find_condition(status, &Reason::PodPathFailing)))
+    }
+
+    /// Waits until n1's check has this state, no node reports a failure, and the pod resolves names.
     fn wait_for_working(&self, state: CheckState) -> Result {
         wait_until(&format!("the state {state:?}"), PARTIAL_LOSS_TIMEOUT, || {
             let status = NodeAgent(self.cluster.node(1)).status()?;
@@ -62,7 +68,7 @@ impl Testbed {
                 results.iter().any(|it| (it.check.path, it.state) == (PodPath::Dns, state)),
                 "{results:?}"
             );
-            Ok(find_condition(&status, &Reason::PodPathFailing).is_none() && self.resolves()?)
+            Ok(self.find_alarm()?.is_none() && self.resolves()?)
         })
         .map(drop)
     }
@@ -94,11 +100,7 @@ impl Testbed {
         self.kubectl(&["patch", DEPLOYMENT, "-p", &patch.to_string()])?;
         let mut alarm = None;
         wait_until("the new pods", CLUSTER_TIMEOUT, || {
-            for node in [1, 2].map(|number| self.cluster.node(number)) {
-                alarm = alarm
-                    .take()
-                    .or(find_condition(&NodeAgent(node).status()?, &Reason::PodPathFailing));
-            }
+            alarm = alarm.take().or(self.find_alarm()?);
             let pods = self.list_dns_pods()?;
             let is_new = |pod: &Value| pod.pointer("/spec/containers/0/readinessProbe").is_none();
             Ok(pods.len() == 2
