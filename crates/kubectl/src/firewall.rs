@@ -67,17 +67,23 @@ pub(crate) fn apply(invocation: &Invocation, args: &FirewallApplyArgs) -> Result
         "testing new connections; an unconfirmed change is reverted after {}",
         args.probation
     ));
-    if let Some(lost) = describe_lost_ports(&reachable) {
-        warn(&format!("this machine no longer reaches {lost}: check adminFrom. Rolling back"));
-        if report(&run_agent(&["rollback"], None)?)? != 0 {
+    // The change may have cut off the API server, so that neither command reaches an agent.
+    let end_probation = |words: &[&str]| -> Result<u8> {
+        let code = report(&run_agent(words, None)?)?;
+        if code != 0 {
             warn(&format!(
-                "the nodes revert a change on probation by themselves within {}",
+                "if the change is still on probation, the nodes revert it within {}",
                 args.probation
             ));
         }
+        Ok(code)
+    };
+    if let Some(lost) = describe_lost_ports(&reachable) {
+        warn(&format!("this machine no longer reaches {lost}: check adminFrom. Rolling back"));
+        end_probation(&["rollback"])?;
         return Ok(1);
     }
-    let code = report(&run_agent(&["confirm", "--force"], None)?)?;
+    let code = end_probation(&["confirm", "--force"])?;
     if code == 0 && input.is_some() {
         let checked = run_agent(&["check"], input)?;
         if String::from_utf8_lossy(&checked.stdout).contains(FIREWALL_NOT_STORED_NOTE) {

@@ -1,6 +1,7 @@
 //! `kubectl weft` picks the right cluster and pod. A mock `kubectl` logs every call.
 
 mod failover;
+mod firewall;
 mod help;
 mod streams;
 
