@@ -6,6 +6,7 @@ use weft_controller::pod_cidr::{adopt_without_api_server, default_conflict, is_a
 use weft_pods::range_check::{check_connections, check_overlaps_with_predecessor};
 use weft_proto::ledger::format_ranges;
 use weft_proto::settings::Takeover;
+use weft_takeover::OtherNetwork;
 
 use crate::Inputs;
 use crate::report::{Check, Report, Verdict};
@@ -35,10 +36,7 @@ pub(crate) async fn check(inputs: &Inputs, report: &mut Report) {
     }
     // A migration checks for overlaps itself, because it must ignore the previous CNI plugin.
     if !crate::other_cni::is_migration(config) {
-        let result = check_overlaps_with_predecessor(config, None);
-        if let Err(error) = result.and_then(|()| check_connections(config)) {
-            report.add(Check::PodCidr, Verdict::Failed, format!("{error:#}"));
-        }
+        check_host(config, report);
     }
     if let Some(conflict) = weft_controller::bootstrap_conflict(config, &inputs.service_cidrs).await
     {
@@ -54,6 +52,21 @@ pub(crate) async fn check(inputs: &Inputs, report: &mut Report) {
         report.add_with_fix(Check::PodCidr, Verdict::Failed, message, fix);
     }
     report.conclude(Check::PodCidr, format!("{ranges} ({}) is free on this node", origin(config)));
+}
+
+/// Checks for overlaps with the host's routes, addresses and connections.
+fn check_host(config: &Config, report: &mut Report) {
+    let result = check_overlaps_with_predecessor(config, None);
+    let Err(error) = result.and_then(|()| check_connections(config)) else { return };
+    let message = format!("{error:#}");
+    let Ok(Some(OtherNetwork { plugin, .. })) = weft_takeover::find_other_network(config) else {
+        return report.add(Check::PodCidr, Verdict::Failed, message);
+    };
+    let fix = format!(
+        "ignore the routes and addresses of {plugin}, and keep the pod CIDR: they disappear after \
+         you uninstall {plugin} and reboot the node. Fix any other overlap"
+    );
+    report.add_with_fix(Check::PodCidr, Verdict::Failed, message, fix);
 }
 
 /// Checks a node that has joined a cluster, whose pod CIDR does not depend on the settings anymore.

@@ -14,12 +14,17 @@ const POLICY_FLAG: &str = "--unenforced-policy";
 /// The flags that agents before version 0.3.0 reject.
 pub(super) const NEWER_FLAGS: [&str; 2] = [NODE_POD_CIDR_FLAG, POLICY_FLAG];
 
-/// Returns a flag for each policy that weft does not enforce, up to a limit per kind.
-pub(super) fn policy_flags(kubectl: &Kubectl) -> Vec<String> {
+/// Returns the resources that the API server serves, each as `RESOURCE[.GROUP]`.
+pub(super) fn list_resources(kubectl: &Kubectl) -> Vec<String> {
     // This command fails if any aggregated API is down, but still prints the other resources.
-    let served = read_output_quietly(kubectl.command(&["api-resources", "-o", "name"]));
-    let is_served = |kind: &&Kind| served.lines().any(|line| line == kind.qualified_resource());
-    let policies = KINDS.iter().filter(is_served).flat_map(|kind| list_policies(kubectl, kind));
+    let output = read_output_quietly(kubectl.command(&["api-resources", "-o", "name"]));
+    output.lines().map(str::to_owned).collect()
+}
+
+/// Returns a flag for each policy that weft does not enforce, up to a limit per kind.
+pub(super) fn policy_flags(kubectl: &Kubectl, resources: &[String]) -> Vec<String> {
+    let kinds = KINDS.iter().filter(|kind| resources.contains(&kind.qualified_resource()));
+    let policies = kinds.flat_map(|kind| list_policies(kubectl, kind));
     policies.map(|policy| format!("{POLICY_FLAG}={policy}")).collect()
 }
 

@@ -2,8 +2,10 @@
 //!
 //! The nodes are checked in groups, and the nodes of a group probe each other's ports.
 
+mod cilium;
 mod cluster;
 mod jobs;
+mod summary;
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -22,6 +24,7 @@ use crate::arguments::Invocation;
 use crate::kubectl::{Kubectl, read_output, spawn};
 use cluster::NEWER_FLAGS;
 use jobs::{Jobs, PodTemplate};
+use summary::Summary;
 
 const DEFAULT_NAMESPACE: &str = "kube-system";
 const NODE_ROW: &str = r#"{.metadata.name}|{.status.addresses[?(@.type=="InternalIP")].address}"#;
@@ -71,7 +74,8 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
     let nodes = list_nodes(kubectl, invocation.node.as_deref())?;
     let mut arguments = invocation.arguments.clone();
     arguments.extend(cluster::cidr_flags(kubectl, args, image.is_some()));
-    arguments.extend(cluster::policy_flags(kubectl));
+    let resources = cluster::list_resources(kubectl);
+    arguments.extend(cluster::policy_flags(kubectl, &resources));
     if !args.brief {
         arguments.push("--brief".to_owned());
     }
@@ -106,10 +110,16 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
         }
     }
     drop(progress);
+    // Once weft is installed, Cilium's leftovers must not fail the check of a new setting.
+    let obstacles = match image {
+        Some(_) => cilium::find_obstacles(kubectl, &resources),
+        None => Vec::new(),
+    };
+    let summary = Summary { nodes: &nodes, results: &results, obstacles: &obstacles };
     crate::print(&match args.output.output {
-        Output::Json => format_json(&nodes, &results),
-        Output::Text if use_color() => color_verdicts(&format_text(&nodes, &results)),
-        Output::Text => format_text(&nodes, &results),
+        Output::Json => summary.to_json(),
+        Output::Text if use_color() => color_verdicts(&summary.to_text()),
+        Output::Text => summary.to_text(),
     })?;
     if runner.has_older_agent.into_inner() {
         print_stderr(
@@ -117,7 +127,7 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
              needs an image of version 0.3.0 or later, which you can pass with --image.",
         );
     }
-    Ok(exit_code(&results))
+    Ok(summary.exit_code())
 }
 
 fn list_nodes(kubectl: &Kubectl, only: Option<&str>) -> Result<Vec<Node>> {
@@ -246,47 +256,4 @@ fn interpret(output: &ProcessOutput) -> Result<NodeResult> {
         Some(code) if code == 0 || code <= EXIT_UNKNOWN && !stdout.is_empty() => Ok((code, stdout)),
         _ => Err(format!("cannot run the check: {errors}")),
     })
-}
-
-fn exit_code(results: &[NodeResult]) -> u8 {
-    let codes = || results.iter().map(|result| result.as_ref().map_or(EXIT_UNKNOWN, |ok| ok.0));
-    codes().find(|code| *code == EXIT_FAILED).or(codes().max()).unwrap_or(EXIT_UNKNOWN)
-}
-
-/// Prints each distinct result once, with the nodes that have it.
-fn format_text(nodes: &[Node], results: &[NodeResult]) -> String {
-    let mut sections: Vec<(&NodeResult, Vec<&str>)> = Vec::new();
-    for (node, result) in nodes.iter().zip(results) {
-        match sections.iter_mut().find(|(other, _)| *other == result) {
-            Some((_, names)) => names.push(&node.name),
-            None => sections.push((result, vec![&node.name])),
-        }
-    }
-    let mut text = String::new();
-    for (result, names) in sections {
-        let body = match result {
-            Ok((_, output)) => output.trim_end().to_owned(),
-            Err(why) => format!("UNKNOWN  {why}"),
-        };
-        text += &format!("== {}\n{body}\n\n", names.join(" "));
-    }
-    let passed = results.iter().filter(|result| matches!(result, Ok((0, _)))).count();
-    let verdict = match exit_code(results) {
-        0 => "OK",
-        EXIT_FAILED => "FAILED",
-        _ => "UNKNOWN",
-    };
-    text + &format!("{verdict}  {passed} of {} nodes have passed\n", results.len())
-}
-
-fn format_json(nodes: &[Node], results: &[NodeResult]) -> String {
-    let entries = nodes.iter().zip(results).map(|(Node { name, .. }, result)| match result {
-        Ok((_, report)) => format!(r#"{{"node":"{name}","report":{}}}"#, report.trim()),
-        Err(why) => {
-            // For these characters, `{:?}` yields JSON.
-            let why = why.replace(|c: char| !c.is_ascii_graphic(), " ");
-            format!(r#"{{"node":"{name}","error":{why:?}}}"#)
-        }
-    });
-    format!("[{}]\n", entries.collect::<Vec<_>>().join(",\n"))
 }

@@ -1,5 +1,8 @@
 //! The commands of `docs/cilium.md`, on a cluster without kube-proxy that runs an imitation of Cilium.
 
+mod obstacles;
+mod pitfalls;
+
 use std::fs::{self, Permissions};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
@@ -46,6 +49,7 @@ fn the_guide_replaces_an_imitation_of_cilium() -> Result {
     let reboot_at = switch.iter().position(|command| command.ends_with("status daemonset/weft"));
     let checks = switch.split_off(reboot_at.context("no command waits for weft")?);
 
+    report.step("preflight names the objects that need Cilium", || obstacles::check(&cluster));
     follow_all(&mut report, &cluster, &commands_under(PAGE, "Prepare")?)?;
     report.required_step("Cilium's taint, on one node", || {
         Ok(((), cluster.kubectl().run(&["taint", "node", "n2", &format!("{TAINT}:NoSchedule")])?))
@@ -75,6 +79,8 @@ fn the_guide_replaces_an_imitation_of_cilium() -> Result {
         let shop = Service::fetch(&cluster, "shop")?.at(Family::V4, 80)?;
         pods::http(cluster.node(1).netns(), shop, "/hostname")
     });
+    report.step("leftover and missing CNI files", || pitfalls::check_cni_files(&cluster));
+    report.step("a gateway's Services", || pitfalls::check_gateway_services(&cluster));
     report.finish()
 }
 
@@ -97,12 +103,15 @@ fn follow_all(report: &mut Report, cluster: &KubeCluster, commands: &[String]) -
 fn follow(cluster: &KubeCluster, checkout: &Checkout<'_>, command: &str) -> Result<String> {
     match Vec::from_iter(command.split(' '))[..] {
         ["kubectl", "weft", "preflight", ..] => {
-            let mut manifest = Manifest::load(cluster.kubectl())?;
-            let image = text(manifest.daemonset_mut()?, "/spec/template/spec/containers/0/image");
-            let output = checkout.run(&format!("! {} 2>&1", command.replace("IMAGE", image)))?;
+            let output = fail_preflight(cluster, checkout, command)?;
             println!("{output}");
-            let announced =
-                ["05-cilium.conflist", "10.244.0.0/24", "CiliumNetworkPolicy default/shop"];
+            let announced = [
+                "05-cilium.conflist",
+                "10.244.0.0/24",
+                "keep the pod CIDR",
+                "CiliumNetworkPolicy default/shop",
+            ];
+            ensure!(!output.contains("depend on Cilium"), "{output}");
             ensure!(announced.iter().all(|cause| output.contains(cause)), "{output}");
             Ok(format!("fails with {announced:?}"))
         }
@@ -116,6 +125,13 @@ fn follow(cluster: &KubeCluster, checkout: &Checkout<'_>, command: &str) -> Resu
         }
         _ => Ok(checkout.run(command)?.lines().last().unwrap_or_default().to_owned()),
     }
+}
+
+/// Runs a `preflight` command that must fail, with weft's image for `IMAGE`. Returns its output.
+fn fail_preflight(cluster: &KubeCluster, checkout: &Checkout<'_>, command: &str) -> Result<String> {
+    let mut manifest = Manifest::load(cluster.kubectl())?;
+    let image = text(manifest.daemonset_mut()?, "/spec/template/spec/containers/0/image");
+    checkout.run(&format!("! {}", command.replace("IMAGE", image)))
 }
 
 /// Reboots the control plane node, and then the others.
