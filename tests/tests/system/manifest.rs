@@ -274,11 +274,12 @@ fn the_metrics_port_matches_and_alert_rules_are_valid() -> Result {
     let alerts = documents("deploy/alerts.yaml")?;
     let rules = list_at(&alerts[0], "/groups/0/rules")?;
     ensure!(rules.len() >= 4, "{rules:?}");
-    for rule in rules {
-        let texts = [&rule["alert"], &rule["expr"], &rule["for"], &rule["annotations"]["summary"]];
+    for rule in rules.iter().filter(|rule| rule["record"].is_null()) {
+        let texts = [&rule["alert"], &rule["expr"], &rule["annotations"]["summary"]];
         ensure!(texts.iter().all(|text| text.is_string()), "{rule}");
     }
-    let down = rules.iter().find(|rule| rule["alert"] == "WeftAgentDown").context("no alert")?;
+    let down = rules.iter().find(|rule| rule["record"] == "instance:weft_agent_down:active");
+    let down = down.context("no rule for agents that are down")?;
     let name = set["spec"]["template"]["metadata"]["labels"]["name"].as_str().unwrap_or_default();
     let by_label = format!("up{{name=\"{name}\"}} == 0");
     ensure!(down["expr"].as_str().is_some_and(|expr| expr.contains(&by_label)), "{down}");

@@ -1,6 +1,6 @@
 //! Alerts, recording rules and the dashboard, in a real Prometheus that scrapes real agents. Each
 //! alert is triggered by the fault that it is meant for. Only the durations in the rules are
-//! shortened.
+//! shortened. `promtool` checks with the real durations that one fault raises one alert.
 
 use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
@@ -29,11 +29,13 @@ const FIREWALL_ALERT: &str = "WeftFirewallOpen";
 /// Divides a Prometheus duration such as `10m` by `divisor`.
 fn shorten_duration(duration: &str, divisor: u64) -> Result<String> {
     let (number, unit) = duration.split_at(duration.len() - 1);
-    let seconds = [("m", 60), ("h", 3600), ("d", 86_400)].iter().find(|(name, _)| *name == unit);
+    let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 86_400)];
+    let seconds = units.iter().find(|(name, _)| *name == unit);
     Ok(format!("{}ms", number.parse::<u64>()? * seconds.context("no unit")?.1 * 1000 / divisor))
 }
 
-/// Returns the rules with range selectors shortened 60-fold and `for` durations 600-fold.
+/// Returns the rules with range selectors shortened 60-fold and `for` durations 600-fold. A
+/// subquery with a step of 15 s is the `for` duration of each node.
 fn accelerate_rules(mut rules: Value) -> Result<Value> {
     for group in rules["groups"].as_array_mut().context("no groups")? {
         for rule in group["rules"].as_array_mut().context("no rules")? {
@@ -41,8 +43,9 @@ fn accelerate_rules(mut rules: Value) -> Result<Value> {
             let mut expr = parts.next().unwrap_or_default().to_owned();
             for part in parts {
                 let (range, rest) = part.split_once(']').context("an open range")?;
+                let divisor = if range.ends_with(":15s") { 600 } else { 60 };
                 let range: Result<Vec<_>> =
-                    range.split(':').map(|it| shorten_duration(it, 60)).collect();
+                    range.split(':').map(|it| shorten_duration(it, divisor)).collect();
                 expr.push_str(&format!("[{}]{rest}", range?.join(":")));
             }
             rule["expr"] = expr.into();
@@ -114,15 +117,16 @@ impl Prometheus {
         found.map(drop)
     }
 
-    /// Waits until an alert fires with a runbook link to `page`.
+    /// Waits until an alert fires that names `instance` and has a runbook link to `page`.
     fn wait_alert(&self, name: &str, instance: Option<&String>, page: &str) -> Result {
         let waited = wait_until(&format!("{name} to fire"), CONDITION_TIMEOUT, || {
             std::thread::sleep(Duration::from_millis(100));
             let alerts = self.get("alerts")?;
             let found = items(&alerts["alerts"]).find(|alert| {
+                let text = alert["annotations"].to_string();
                 alert["labels"]["alertname"] == name
                     && alert["state"] == "firing"
-                    && instance.is_none_or(|instance| alert["labels"]["instance"] == *instance)
+                    && instance.is_none_or(|instance| text.contains(instance.as_str()))
             });
             let annotations =
                 &found.with_context(|| format!("the current alerts are {alerts}"))?["annotations"];
@@ -155,6 +159,16 @@ fn load_checked_rules() -> Result<Value> {
     let checked = check.arg(manifest::path("deploy/alerts.yaml")).output()?;
     ensure!(checked.status.success(), "{checked:?}");
     Ok(manifest::documents("deploy/alerts.yaml")?.remove(0))
+}
+
+#[test]
+fn one_fault_raises_one_alert() -> Result {
+    let mut test = Command::new(manifest::path("tests/prometheus"));
+    let test = test.args(["promtool", "test", "rules"]);
+    let tested = test.arg(manifest::path("tests/fixtures/alerts.yaml")).output()?;
+    let output = [tested.stdout, tested.stderr].concat();
+    ensure!(tested.status.success(), "{}", String::from_utf8_lossy(&output));
+    Ok(())
 }
 
 #[test]
@@ -217,7 +231,7 @@ fn each_alert_fires_for_its_fault_and_each_panel_has_data() -> Result {
     fires("WeftDetour", Some(1), "conditions.md#detour")?;
     fires("WeftPeerDead", None, "conditions.md#peerdead")?;
     // The earlier faults also lost probes, so wait for that alert to clear.
-    let lost = format!("ALERTS{{alertname=\"WeftPacketsLost\", instance=\"{}\"}}", instances[2]);
+    let lost = format!("instance:weft_packets_lost:active{{instance=\"{}\"}}", instances[2]);
     prometheus.wait_sample(&format!("absent({lost})"))?;
     // Drop packets on all paths to one node, so that no detour helps.
     drop_between(
@@ -235,7 +249,9 @@ fn each_alert_fires_for_its_fault_and_each_panel_has_data() -> Result {
         let expr = expr.replace("$job", "weft").replace("$instance", ".*");
         prometheus.wait_sample(&expr.replace("$__rate_interval", "5m"))?;
     }
-    for record in rule_names(&rules, "record") {
+    // The recording rules of the first group have data only during their fault.
+    let aggregates = json!({ "groups": [rules["groups"][1].clone()] });
+    for record in rule_names(&aggregates, "record") {
         prometheus.wait_sample(&format!("last_over_time({record}[5m])"))?;
     }
     Ok(())
@@ -300,6 +316,6 @@ fn each_load_balancer_alert_fires_for_its_fault() -> Result {
     // The condition has lasted for several evaluations without a second alert.
     prometheus.wait_sample(
         "count_over_time(weft_condition{reason='BgpSessionDown'}[1m]) > 3 \
-         unless on (instance) ALERTS{alertname='WeftDegraded'}",
+         unless on (instance) instance:weft_degraded:active",
     )
 }
