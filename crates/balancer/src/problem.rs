@@ -105,9 +105,9 @@ impl Problem {
             Reason::EgressPortsLow => {
                 "spread the pods over more nodes or EgressIPs, or make them reuse connections"
             }
-            Reason::LoadBalancerStale => weft_kube::hint_for_error(message).unwrap_or(
-                "check the API server and the ClusterRole `weft`; existing addresses keep working",
-            ),
+            Reason::LoadBalancerStale => {
+                "check the API server and the ClusterRole `weft`; existing addresses keep working"
+            }
             _ => {
                 "see `agent explain LoadBalancerFailed` for the required capability and kernel modules"
             }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use weft_kube::AuthProblem;
 use weft_kube::services::{Service, ServiceChanges, Slice};
 use weft_kube::watch::{Failure, ListProgress, Update};
 
@@ -92,7 +93,7 @@ pub(crate) struct Changes {
 pub(crate) struct Watches {
     lists: BTreeMap<&'static str, ListProgress>,
     /// The latest error of each failing watch.
-    pub failures: BTreeMap<&'static str, String>,
+    pub failures: BTreeMap<&'static str, (String, Option<AuthProblem>)>,
 }
 
 impl Watches {
@@ -107,9 +108,11 @@ impl Watches {
 
     fn record_outcome(&mut self, resource: &'static str, failure: Option<&Failure>) {
         match failure {
-            Some(Failure::Forbidden(why) | Failure::Unavailable(why) | Failure::Busy(why, _)) => {
-                self.failures.insert(resource, why.clone())
-            }
+            Some(
+                Failure::Forbidden(why) | Failure::Unavailable(why, _) | Failure::Busy(why, _),
+            ) => self
+                .failures
+                .insert(resource, (why.clone(), failure.and_then(Failure::auth_problem))),
             _ => self.failures.remove(resource),
         };
     }

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use super::*;
 use crate::connect::build_client;
-use crate::error::{format_error_chain, hint_for_error};
+use crate::error::{AuthProblem, KubeError, format_error_chain};
 use crate::fallback::{Connectivity, Reached};
 use crate::probe::probe_server;
 use weft_config::{Config, Flags, MapEnv};
@@ -129,6 +129,14 @@ async fn fetch_version(access: Access) -> Result<String, String> {
         .map_err(|e| format_error_chain(&e))
 }
 
+/// Returns the error of a request that must fail, after checking that a watch gets the same cause.
+async fn fetch_error(access: Access, connectivity: &Connectivity) -> KubeError {
+    let error = build_client(access, connectivity).unwrap().apiserver_version().await.unwrap_err();
+    let (classified, _) = KubeError::classify(&error);
+    assert_eq!(crate::watch::classify_error(&error).auth_problem(), classified.auth_problem());
+    classified
+}
+
 fn file(dir: &TempDir, name: &str, text: &str) -> PathBuf {
     let path = dir.join(name);
     std::fs::write(&path, text).unwrap();
@@ -149,13 +157,13 @@ async fn the_server_certificate_must_match_the_ca_and_the_name() {
     let named = trusting(address, AUTHORITY, Some("kubernetes"));
     assert_eq!(fetch_version(named).await, Ok("v1.30.0".to_owned()));
     assert_eq!(fetch_version(skipping_verification(address)).await, Ok("v1.30.0".to_owned()));
-    let untrusted = fetch_version(trusting(address, SERVER, None)).await.unwrap_err();
-    assert!(untrusted.contains("invalid peer certificate"), "{untrusted}");
+    let untrusted = fetch_error(trusting(address, SERVER, None), &Connectivity::new("x")).await;
+    assert!(untrusted.to_string().contains("invalid peer certificate"), "{untrusted}");
     let other = trusting(address, AUTHORITY, Some("other"));
-    let other = fetch_version(other).await.unwrap_err();
-    assert!(other.contains("invalid peer certificate"), "{other}");
-    assert!(hint_for_error(&other).unwrap().starts_with("set KUBE_APISERVER"), "{other}");
-    assert!(hint_for_error(&untrusted).unwrap().starts_with("check that KUBE_APISERVER"));
+    let other = fetch_error(other, &Connectivity::new("x")).await;
+    assert!(other.to_string().contains("invalid peer certificate"), "{other}");
+    assert!(other.auth_problem().unwrap().hint().starts_with("set KUBE_APISERVER"), "{other}");
+    assert!(untrusted.auth_problem().unwrap().hint().starts_with("check that KUBE_APISERVER"));
 
     let requests = server.join().unwrap();
     assert!(requests[0].contains("authorization: Bearer first\r\n"), "{}", requests[0]);
@@ -342,6 +350,22 @@ async fn a_success_through_a_fallback_endpoint_does_not_confirm_the_configured_a
         let result = client.apiserver_version().await;
         assert_eq!(connectivity.reached(), expected, "{result:?}");
     }
+}
+
+#[tokio::test]
+async fn a_name_mismatch_at_a_fallback_endpoint_blames_the_configured_address() {
+    let (endpoint, _server) = serve(1);
+    // This socket reserves a port, and refuses connections because it does not listen.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let configured = closed.local_addr().unwrap();
+    let connectivity = Connectivity::new(&format!("https://{configured}"));
+    connectivity.set_endpoints(&[endpoint]);
+    let error = fetch_error(trusting(configured, AUTHORITY, Some("other")), &connectivity).await;
+    assert_eq!(error.auth_problem(), Some(AuthProblem::FallbackNameMismatch), "{error}");
+    let message = error.to_string();
+    assert!(message.contains(&format!("; fallback endpoint {endpoint}: ")), "{message}");
+    assert_eq!(message.matches("not valid for name").count(), 1, "{message}");
 }
 
 #[tokio::test]

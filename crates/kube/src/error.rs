@@ -1,42 +1,50 @@
 //! Classifies and formats the errors of API requests.
 
-/// Error message for a 401 response.
-const UNAUTHORIZED_MESSAGE: &str = "the API server rejects this agent's credentials: its certificate or token has expired or is \
-     invalid";
+use std::error::Error;
+use std::io;
 
-/// Precedes the error of an endpoint that was tried because the configured address is unreachable.
-pub(crate) const FALLBACK_LABEL: &str = "fallback endpoint";
+use rustls::CertificateError;
 
-/// Returns a hint for a failed request, if the fix is something other than restoring the API
-/// server. `why` is the error's text, because that is all that watches and the status keep.
-pub fn hint_for_error(why: &str) -> Option<&'static str> {
-    if why.contains(UNAUTHORIZED_MESSAGE) {
-        return Some(
-            "renew the credentials in KUBECONFIG, if it is set; compare `date` on both machines",
-        );
+/// A cause of a failed request whose fix is something other than restoring the API server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AuthProblem {
+    /// The API server rejects the agent's credentials (401).
+    CredentialsRejected,
+    /// The server's certificate has expired or is not valid yet, by this node's clock.
+    CertificateOutsideValidity,
+    /// The server's certificate does not list the configured address.
+    NameMismatch,
+    /// The configured address is unreachable, and the certificate of a fallback endpoint does not
+    /// list it.
+    FallbackNameMismatch,
+    /// The server's certificate is invalid for another reason, such as an unknown CA.
+    CertificateUntrusted,
+}
+
+impl AuthProblem {
+    /// Returns what the operator should do.
+    pub fn hint(self) -> &'static str {
+        match self {
+            Self::CredentialsRejected => {
+                "renew the credentials in KUBECONFIG, if it is set; compare `date` on both machines"
+            }
+            Self::CertificateOutsideValidity => {
+                "check this node's clock (`date`), then the API server's certificate"
+            }
+            Self::NameMismatch => {
+                "set KUBE_APISERVER to an address that the API server's certificate lists, or add \
+                 this address to the certificate (kubeadm: certSANs; k3s: --tls-san)"
+            }
+            Self::FallbackNameMismatch => {
+                "nothing answers at the configured address, and the API server's certificate does \
+                 not list it: correct KUBE_APISERVER. `kubectl cluster-info` shows the address"
+            }
+            Self::CertificateUntrusted => {
+                "check that KUBE_APISERVER or KUBECONFIG names this cluster's API server, which \
+                 `kubectl cluster-info` shows, and that no proxy in between terminates TLS"
+            }
+        }
     }
-    // These are rustls's messages. A test checks that they have not changed.
-    let validity_errors = ["certificate expired", "certificate not valid yet"];
-    if validity_errors.iter().any(|phrase| why.contains(phrase)) {
-        return Some("check this node's clock (`date`), then the API server's certificate");
-    }
-    let is_wrong_name = why.contains("certificate not valid for name");
-    if is_wrong_name && why.contains(FALLBACK_LABEL) {
-        return Some(
-            "nothing answers at the configured address, and the API server's certificate does not \
-             list it: correct KUBE_APISERVER. `kubectl cluster-info` shows the address",
-        );
-    }
-    if is_wrong_name {
-        return Some(
-            "set KUBE_APISERVER to an address that the API server's certificate lists, or add \
-             this address to the certificate (kubeadm: certSANs; k3s: --tls-san)",
-        );
-    }
-    why.contains("invalid peer certificate").then_some(
-        "check that KUBE_APISERVER or KUBECONFIG names this cluster's API server, which `kubectl \
-         cluster-info` shows, and that no proxy in between terminates TLS",
-    )
 }
 
 /// Why an API request failed.
@@ -49,11 +57,17 @@ pub enum KubeError {
     /// No usable response: the request timed out, or the server is overloaded or starting.
     #[error("{0}")]
     Unavailable(String),
+    /// The TLS handshake failed because the server's certificate is invalid.
+    #[error("{0}")]
+    InvalidCertificate(String, AuthProblem),
     /// 403.
     #[error("the API server denied the request: {0}")]
     Forbidden(String),
     /// 401.
-    #[error("{UNAUTHORIZED_MESSAGE} ({0})")]
+    #[error(
+        "the API server rejects this agent's credentials: its certificate or token has expired or \
+         is invalid ({0})"
+    )]
     Unauthorized(String),
     /// 404, or the namespace is terminating and nothing can be created in it.
     #[error("not found: {0}")]
@@ -69,7 +83,16 @@ pub enum KubeError {
 impl KubeError {
     /// Returns true if the error affects every request and may resolve by itself.
     pub fn is_outage(&self) -> bool {
-        matches!(self, Self::Unavailable(_) | Self::ConnectFailed(_))
+        matches!(self, Self::Unavailable(_) | Self::ConnectFailed(_) | Self::InvalidCertificate(..))
+    }
+
+    /// Returns the cause if the agent or the server has failed to authenticate.
+    pub fn auth_problem(&self) -> Option<AuthProblem> {
+        match self {
+            Self::Unauthorized(_) => Some(AuthProblem::CredentialsRejected),
+            Self::InvalidCertificate(_, problem) => Some(*problem),
+            _ => None,
+        }
     }
 
     /// Converts the client's error, and also returns the status code for the request statistics.
@@ -78,6 +101,8 @@ impl KubeError {
             let why = format_error_chain(error);
             let error = if is_connect_failure(error) {
                 Self::ConnectFailed(why)
+            } else if let Some(problem) = find_certificate_problem(error) {
+                Self::InvalidCertificate(why, problem)
             } else {
                 Self::Unavailable(why)
             };
@@ -101,9 +126,36 @@ impl KubeError {
 }
 
 /// Returns true if no connection could be established.
-pub(crate) fn is_connect_failure(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut causes = std::iter::successors(Some(error), |error| error.source());
-    causes.any(<dyn std::error::Error>::is::<NoConnection>)
+pub(crate) fn is_connect_failure(error: &(dyn Error + 'static)) -> bool {
+    walk_causes(error).any(<dyn Error>::is::<NoConnection>)
+}
+
+/// Returns why rustls has rejected the server's certificate, if that is the cause of `error`.
+pub(crate) fn find_certificate_problem(error: &(dyn Error + 'static)) -> Option<AuthProblem> {
+    let tls_error = walk_causes(error).find_map(<dyn Error>::downcast_ref::<rustls::Error>)?;
+    let rustls::Error::InvalidCertificate(invalid) = tls_error else { return None };
+    let is_fallback = walk_causes(error).any(<dyn Error>::is::<FallbackHandshakeFailed>);
+    Some(match invalid {
+        CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. } => {
+            AuthProblem::CertificateOutsideValidity
+        }
+        CertificateError::NotValidForNameContext { .. } if is_fallback => {
+            AuthProblem::FallbackNameMismatch
+        }
+        CertificateError::NotValidForNameContext { .. } => AuthProblem::NameMismatch,
+        _ => AuthProblem::CertificateUntrusted,
+    })
+}
+
+/// Iterates over an error and its causes. This includes the error that an [`io::Error`] wraps,
+/// which `source` skips.
+fn walk_causes<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| match error.downcast_ref::<io::Error>() {
+        Some(wrapper) => Some(wrapper.get_ref()?),
+        None => error.source(),
+    })
 }
 
 /// Returns true if a create request failed because the namespace is terminating. The API server
@@ -116,7 +168,7 @@ fn is_terminating(status: &kube::core::Status) -> bool {
 
 /// Formats an error with its chain of causes, omitting repeated text. The outermost error alone
 /// says little.
-pub fn format_error_chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -134,3 +186,11 @@ pub fn format_error_chain(error: &dyn std::error::Error) -> String {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct NoConnection(pub(crate) String);
+
+/// The configured address is unreachable, and the TLS handshake with a fallback endpoint failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct FallbackHandshakeFailed {
+    pub(crate) message: String,
+    pub(crate) source: hyper_util::client::legacy::Error,
+}

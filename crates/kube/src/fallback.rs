@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tower::{BoxError, Service};
 
-use super::error::{FALLBACK_LABEL, NoConnection};
+use super::error::{FallbackHandshakeFailed, NoConnection};
 use super::json_filter::JsonFilter;
 use super::outage::{OutageEndSignal, Outages};
 use super::{error, retry_after, timing};
@@ -256,7 +256,8 @@ impl Connectivity {
         let first = lock(&self.configured_failure).clone();
         let first = first.unwrap_or_else(|| "no answer from the configured address".to_owned());
         let second = error::format_error_chain(&failure);
-        format!("{first}; {FALLBACK_LABEL} {endpoint}: {second}").into()
+        let message = format!("{first}; fallback endpoint {endpoint}: {second}");
+        FallbackHandshakeFailed { message, source: failure }.into()
     }
 
     /// Records that a request got no response in time.
@@ -367,7 +368,7 @@ impl Connector {
                         failures.push(why);
                     }
                     Some(Ok((Endpoint::Listed(endpoint), Err(why)))) => {
-                        failures.push(format!("{FALLBACK_LABEL} {endpoint}: {why}"));
+                        failures.push(format!("fallback endpoint {endpoint}: {why}"));
                     }
                     Some(Err(e)) => failures.push(e.to_string()),
                     None => return Err(NoConnection(failures.join("; "))),

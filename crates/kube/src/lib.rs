@@ -57,7 +57,7 @@ pub mod watch;
 pub mod workload_pods;
 
 pub use connect::ConnectError;
-pub use error::{KubeError, format_error_chain, hint_for_error};
+pub use error::{AuthProblem, KubeError, format_error_chain};
 pub use outage::OutageEndSignal;
 pub use permission::ApiPermission;
 
@@ -202,6 +202,11 @@ impl Kube {
     pub fn outage_duration(&self) -> Option<Duration> {
         let stats = self.stats();
         (!stats.reachable).then(|| stats.since.elapsed())
+    }
+
+    /// Returns what is wrong with the server's certificate, if that causes the current outage.
+    pub fn outage_auth_problem(&self) -> Option<AuthProblem> {
+        self.stats().outage_auth_problem
     }
 
     /// Returns a signal that fires when the API server recovers from an outage.

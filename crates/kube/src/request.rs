@@ -156,7 +156,7 @@ mod tests {
     use super::*;
     use crate::access::Access;
     use crate::connect;
-    use crate::error::hint_for_error;
+    use crate::error::AuthProblem;
     use crate::fallback::Connectivity;
 
     #[test]
@@ -173,19 +173,23 @@ mod tests {
 
     #[test]
     fn expired_credentials_and_certificates_have_hints() {
-        let unauthorized = KubeError::Unauthorized("Unauthorized".into()).to_string();
-        let hint = hint_for_error(&unauthorized).unwrap();
+        let unauthorized = KubeError::Unauthorized("Unauthorized".into());
+        let hint = unauthorized.auth_problem().unwrap().hint();
         assert!(hint.contains("KUBECONFIG") && !hint.contains("restart"), "{hint}");
+        let hint_for = |error: std::io::Error| {
+            let (error, _) = KubeError::classify(&kube::Error::Service(error.into()));
+            error.auth_problem().map(AuthProblem::hint)
+        };
         let time = |s| rustls::pki_types::UnixTime::since_unix_epoch(Duration::from_secs(s));
         let (early, late) = (time(1), time(2));
         for error in [
             rustls::CertificateError::ExpiredContext { time: late, not_after: early },
             rustls::CertificateError::NotValidYetContext { time: early, not_before: late },
         ] {
-            let why = rustls::Error::InvalidCertificate(error).to_string();
-            assert!(hint_for_error(&why).is_some_and(|hint| hint.contains("clock")), "{why}");
+            let hint = hint_for(std::io::Error::other(rustls::Error::InvalidCertificate(error)));
+            assert!(hint.is_some_and(|hint| hint.contains("clock")), "{hint:?}");
         }
-        assert_eq!(hint_for_error("connection refused"), None);
+        assert_eq!(hint_for(std::io::ErrorKind::ConnectionRefused.into()), None);
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::outage::SERVER_WARMUP_PERIOD;
-use super::{ApiPermission, KubeError};
+use super::{ApiPermission, AuthProblem, KubeError};
 use weft_host::rate_limit::TokenBucket;
 
 /// Rate limit for logging outages: a burst of this many, then one per `OUTAGE_LOG_INTERVAL`.
@@ -22,6 +22,8 @@ pub(crate) struct RequestStats {
     recovered_at: Option<Instant>,
     /// The error and time of the last request, if it failed because of an outage.
     outage_error: Option<(String, Instant)>,
+    /// The cause of `outage_error`, if the server's certificate is invalid.
+    pub(crate) outage_auth_problem: Option<AuthProblem>,
     /// The time until which an overloaded server has asked the agent to back off.
     pub(crate) retry_at: Option<Instant>,
     pub(crate) requests: BTreeMap<(&'static str, &'static str, String), u64>,
@@ -41,6 +43,7 @@ impl RequestStats {
             last_response_at: None,
             recovered_at: None,
             outage_error: None,
+            outage_auth_problem: None,
             retry_at: None,
             requests: BTreeMap::new(),
             denied: BTreeMap::new(),
@@ -125,6 +128,7 @@ impl RequestStats {
         if let Some(error) = error.filter(|error| error.is_outage()) {
             let first = self.outage_error.is_none() && self.last_response_at.is_none();
             self.outage_error = Some((format!("{permission}: {error}"), now));
+            self.outage_auth_problem = error.auth_problem();
             let was_reachable = std::mem::replace(&mut self.reachable, false);
             if was_reachable {
                 self.since = now;
@@ -136,6 +140,7 @@ impl RequestStats {
             };
         }
         self.outage_error = None;
+        self.outage_auth_problem = None;
         let first = self.last_response_at.replace(now).is_none();
         let became_reachable = !std::mem::replace(&mut self.reachable, true);
         if became_reachable {
@@ -219,6 +224,20 @@ mod tests {
             "Role rule {apiGroups: [\"\"], resources: [\"secrets\"], verbs: [\"get\"]} in namespace \
              kube-system"
         );
+    }
+
+    #[test]
+    fn an_invalid_certificate_is_an_outage_whose_cause_lasts_until_the_next_request() {
+        let (now, permission) = (Instant::now(), ApiPermission::in_namespace("get", "secrets"));
+        let mut stats = RequestStats::new(now);
+        let invalid = KubeError::InvalidCertificate("x".into(), AuthProblem::NameMismatch);
+        for next in [None, Some(KubeError::ConnectFailed("refused".into()))] {
+            stats.record(permission, "-", Some(&invalid), now);
+            assert!(!stats.reachable);
+            assert_eq!(stats.outage_auth_problem, Some(AuthProblem::NameMismatch));
+            stats.record(permission, "-", next.as_ref(), now);
+            assert_eq!(stats.outage_auth_problem, None);
+        }
     }
 
     #[test]

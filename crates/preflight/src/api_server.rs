@@ -1,7 +1,6 @@
 //! Checks that the agent could connect to the API server before there is a pod network.
 
 use weft_config::{Config, ServiceProxyMode};
-use weft_kube::hint_for_error;
 use weft_kube::probe::{ServerProbe, probe_server};
 
 use crate::report::{Check, Report, Verdict};
@@ -29,8 +28,8 @@ fn add_probe(config: &Config, probe: ServerProbe, report: &mut Report) {
     let uses_cluster_ip = kubernetes.server.is_none() && kubernetes.kubeconfig.is_none();
     if let Some(error) = error {
         let message = format!("cannot connect to {server}: {error}");
-        let fix = match hint_for_error(&message) {
-            Some(hint) => hint.to_owned(),
+        let fix = match error.auth_problem() {
+            Some(problem) => problem.hint().to_owned(),
             None if kubernetes.server.is_some() => {
                 "correct KUBE_APISERVER, or open that port".to_owned()
             }

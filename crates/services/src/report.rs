@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use weft_host::machine::now_ms;
 use weft_host::text::{join_first, sanitize};
+use weft_kube::AuthProblem;
 use weft_kube::protected::SYSTEM_NAMESPACE;
 use weft_kube::watch::Failure;
 use weft_netlink::socket::NetlinkError;
@@ -168,8 +169,8 @@ impl Report {
                 }
                 _ if !is_overdue => return None,
                 Failure::Absent => ("the API server does not serve them", OUTAGE_HINT),
-                Failure::Expired(why) | Failure::Busy(why, _) | Failure::Unavailable(why) => {
-                    (why.as_str(), weft_kube::hint_for_error(why).unwrap_or(OUTAGE_HINT))
+                Failure::Expired(why) | Failure::Busy(why, _) | Failure::Unavailable(why, _) => {
+                    (why.as_str(), failure.auth_problem().map_or(OUTAGE_HINT, AuthProblem::hint))
                 }
             };
             Some((format!("cannot watch {resource}: {why}"), hint))

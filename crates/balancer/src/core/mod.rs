@@ -463,11 +463,13 @@ impl Core {
         }
         all.extend(others);
         all.extend(hidden_clients(&self.inputs.host, || self.probe_targets()));
-        if let Some((resource, why)) = store.watches.failures.first_key_value() {
-            all.push(Problem::new(
-                Reason::LoadBalancerStale,
-                &format!("cannot watch {resource}: {why}"),
-            ));
+        if let Some((resource, (why, auth_problem))) = store.watches.failures.first_key_value() {
+            let message = format!("cannot watch {resource}: {why}");
+            let mut stale = Problem::new(Reason::LoadBalancerStale, &message);
+            if let Some(auth_problem) = auth_problem {
+                auth_problem.hint().clone_into(&mut stale.condition.hint);
+            }
+            all.push(stale);
         }
         for session in sessions {
             if let Some((why, router)) =

@@ -19,7 +19,7 @@ use weft_host::text::pluralize;
 use weft_kube::bootstrap::Record;
 use weft_kube::mounts::{MountKind, mount_kind};
 use weft_kube::node::JOIN;
-use weft_kube::{ApiPermission, Kube, KubeError, OBJECT_NAME, hint_for_error};
+use weft_kube::{ApiPermission, AuthProblem, Kube, KubeError, OBJECT_NAME};
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::ClusterId;
 
@@ -30,13 +30,13 @@ const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(15);
 pub(crate) fn api_server_down(kube: &Kube) -> Option<Condition> {
     kube.outage_duration().filter(|downtime| *downtime >= OUTAGE_GRACE_PERIOD)?;
     let why = kube.status(None).last_error.unwrap_or_else(|| "no response yet".to_owned());
-    Some(outage_condition(kube.server(), &why))
+    Some(outage_condition(kube.server(), &why, kube.outage_auth_problem()))
 }
 
 /// Builds the condition for an unreachable API server. An outage does not degrade this node, but a
 /// wrong clock or a bad certificate does.
-fn outage_condition(server: &str, why: &str) -> Condition {
-    let hint = hint_for_error(why);
+fn outage_condition(server: &str, why: &str, problem: Option<AuthProblem>) -> Condition {
+    let hint = problem.map(AuthProblem::hint);
     Condition::new(
         if hint.is_some() { Health::Degraded } else { Health::Ok },
         Reason::KubernetesAway,
@@ -82,9 +82,8 @@ pub fn access_denied(kube: &Kube) -> Option<Condition> {
 }
 
 fn unauthenticated(error: &KubeError) -> Condition {
-    let why = error.to_string();
-    let hint = hint_for_error(&why).unwrap_or_default().to_owned();
-    Condition::new(Health::Degraded, Reason::KubernetesDenied, why, hint)
+    let hint = AuthProblem::CredentialsRejected.hint();
+    Condition::new(Health::Degraded, Reason::KubernetesDenied, error.to_string(), hint)
 }
 
 /// Returns the condition that explains why a first start is blocked on the API server.
@@ -109,11 +108,15 @@ pub(crate) fn startup_blocked(kube: &Kube, what: &str, error: &KubeError) -> Con
                 format!("apply the RBAC rules of {}", kube.rbac_manifest()),
             ),
         },
-        KubeError::Unavailable(why) | KubeError::ConnectFailed(why) => Condition::new(
+        KubeError::Unavailable(why)
+        | KubeError::ConnectFailed(why)
+        | KubeError::InvalidCertificate(why, _) => Condition::new(
             Health::Broken,
             Reason::KubernetesAway,
             format!("the first start is waiting for the API server {server} ({what}): {why}"),
-            hint_for_error(why)
+            error
+                .auth_problem()
+                .map(AuthProblem::hint)
                 .or(kube.depends_on_own_proxy().then_some(OWN_PROXY_HINT))
                 .unwrap_or(
                     "check that the API server is running; if this is a Service address, this \
@@ -411,8 +414,8 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_degrades_the_node_but_an_outage_does_not() {
-        assert_eq!(outage_condition("s", "connection refused").health, Health::Ok);
-        let found = outage_condition("s", "invalid peer certificate: certificate not valid yet: x");
+        assert_eq!(outage_condition("s", "connection refused", None).health, Health::Ok);
+        let found = outage_condition("s", "x", Some(AuthProblem::CertificateOutsideValidity));
         assert!(found.health == Health::Degraded && found.hint.contains("clock"), "{found:?}");
         let found = unauthenticated(&KubeError::Unauthorized("Unauthorized".into()));
         assert!(found.message.contains("has expired") && found.hint.contains("KUBECONFIG"));

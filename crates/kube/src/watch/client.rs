@@ -78,7 +78,7 @@ impl ObservedClient {
     /// Sleeps for `delay` after a failure. If the failure may be due to an outage, the end of the
     /// outage cuts the sleep short, staggered across the agents.
     pub async fn back_off(&self, failure: &Failure, delay: Duration) {
-        let may_be_outage = matches!(failure, Failure::Unavailable(_) | Failure::Forbidden(_));
+        let may_be_outage = matches!(failure, Failure::Unavailable(..) | Failure::Forbidden(_));
         let Some(mut outage_end) = self.outage_end.clone().filter(|_| may_be_outage) else {
             return tokio::time::sleep(delay).await;
         };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::timing;
+use super::super::{AuthProblem, timing};
 
 const INITIAL_WATCH_BACKOFF: Duration = Duration::from_millis(250);
 /// Retry interval for a list or watch that has only just begun to get 403 responses. A server that
@@ -50,7 +50,17 @@ pub enum Failure {
     /// 429 or a similar response: retry after the given delay.
     Busy(String, Duration),
     /// No response, or an unusable one.
-    Unavailable(String),
+    Unavailable(String, Option<AuthProblem>),
+}
+
+impl Failure {
+    /// Returns the cause if the agent or the server has failed to authenticate.
+    pub fn auth_problem(&self) -> Option<AuthProblem> {
+        match self {
+            Self::Unavailable(_, problem) => *problem,
+            _ => None,
+        }
+    }
 }
 
 /// The position and retry state of the list-and-watch of one API collection.
@@ -201,7 +211,7 @@ impl Cursor {
 
     fn backoff_for(&mut self, failure: &Failure, agents: usize, random: f64) -> Duration {
         let jitter = 0.5 + random.clamp(0.0, 1.0);
-        self.needs_version_check |= matches!(failure, Failure::Unavailable(_));
+        self.needs_version_check |= matches!(failure, Failure::Unavailable(..));
         if matches!(failure, Failure::Expired(_) | Failure::Absent) {
             self.restart_list();
         }
@@ -214,7 +224,7 @@ impl Cursor {
             Failure::Absent => self.not_found_backoff(agents).mul_f64(jitter),
             Failure::Busy(_, delay) => (*delay).max(self.outage_backoff()).mul_f64(0.5 + jitter),
             Failure::Expired(_) if self.failures == 1 => Duration::ZERO,
-            Failure::Expired(_) | Failure::Unavailable(_) => self.outage_backoff().mul_f64(jitter),
+            Failure::Expired(_) | Failure::Unavailable(..) => self.outage_backoff().mul_f64(jitter),
         }
     }
 
@@ -309,7 +319,7 @@ mod tests {
         let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         cursor.record_page("7", None);
         for failure in [
-            Failure::Unavailable("connection refused".into()),
+            Failure::Unavailable("connection refused".into(), None),
             Failure::Busy("slow down".into(), Duration::from_secs(1)),
             Failure::Forbidden("no".into()),
         ] {
@@ -333,7 +343,7 @@ mod tests {
     fn a_server_rollback_is_detected() {
         let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         cursor.record_page("700", None);
-        cursor.record_failure(&Failure::Unavailable("connection refused".into()), 0, 0.5);
+        cursor.record_failure(&Failure::Unavailable("connection refused".into(), None), 0, 0.5);
         assert_eq!(cursor.next_query(), Query::Version);
         assert!(!cursor.check_server_version(Some("80")));
         cursor.record_failure(&Failure::Expired("set back".into()), 0, 0.5);
@@ -354,7 +364,7 @@ mod tests {
     #[test]
     fn backoff_grows_and_is_bounded() {
         let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
-        let outage = Failure::Unavailable("x".into());
+        let outage = Failure::Unavailable("x".into(), None);
         let mut last = Duration::ZERO;
         for _ in 0..40 {
             let delay = cursor.record_failure(&outage, 0, 0.5);
@@ -371,14 +381,14 @@ mod tests {
         let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         cursor.record_page("7", None);
         for _ in 0..20 {
-            cursor.record_failure(&Failure::Unavailable("x".into()), 0, 0.5);
+            cursor.record_failure(&Failure::Unavailable("x".into(), None), 0, 0.5);
         }
         let delays = [(); 6].map(|()| cursor.record_failure(&Failure::Absent, 0, 0.5));
         assert!(delays[0] < Duration::from_secs(1), "{delays:?}");
         assert!(delays.is_sorted() && delays[5] == SLOW_RETRY_INTERVAL, "{delays:?}");
         assert_eq!(cursor.next_query(), list(None, false));
         // An outage does not reset the backoff.
-        cursor.record_failure(&Failure::Unavailable("x".into()), 0, 0.5);
+        cursor.record_failure(&Failure::Unavailable("x".into(), None), 0, 0.5);
         assert_eq!(cursor.record_failure(&Failure::Absent, 0, 0.5), SLOW_RETRY_INTERVAL);
         // Thousands of agents each request two API versions.
         let retry = |_, _| cursor.record_failure(&Failure::Absent, 5000, 0.5);
@@ -399,7 +409,7 @@ mod tests {
         let mut cursor = Cursor::new(MAX_WATCH_BACKOFF);
         // However long the outage was, the first denial after it may clear in a moment.
         for _ in 0..20 {
-            cursor.record_failure(&Failure::Unavailable("x".into()), 0, 0.5);
+            cursor.record_failure(&Failure::Unavailable("x".into(), None), 0, 0.5);
         }
         assert_eq!(cursor.record_failure(&denied, 0, 0.5), INITIAL_WATCH_BACKOFF);
         let (mut elapsed, mut requests) = (INITIAL_WATCH_BACKOFF, 1);
@@ -442,7 +452,7 @@ mod tests {
             let mut send = |at: f64| seconds[(at - outage) as usize] += 1;
             while at < outage {
                 let delay = cursor.record_failure(
-                    &Failure::Unavailable("refused".into()),
+                    &Failure::Unavailable("refused".into(), None),
                     known_agents,
                     rng.random(),
                 );

@@ -129,7 +129,8 @@ impl WatchHealth {
         let failed_early = self.responded_at.is_some() && !self.is_open_long_enough(now);
         self.responded_at = None;
         // The consumers of the watch report outages and rejected requests.
-        let (true, Failure::Expired(cause) | Failure::Unavailable(cause)) = (failed_early, failure)
+        let (true, Failure::Expired(cause) | Failure::Unavailable(cause, _)) =
+            (failed_early, failure)
         else {
             self.stall = None;
             return false;

@@ -28,6 +28,7 @@ pub use progress::ListProgress;
 use self::cursor::{Cursor, Query};
 use self::decode::{Decoded, ObjectState};
 use self::health::WatchHealth;
+use super::error::find_certificate_problem;
 use super::{KubeError, format_error_chain, timing};
 
 /// Maximum delay between attempts to watch a [paged](Collection::paged) collection.
@@ -232,7 +233,9 @@ impl Watcher {
         let is_first = page.is_none();
         let Some(body) = self.fetch_page(page, any).await? else { return Ok(Completion::Normal) };
         let list: ObjectList<Decoded<T>> = serde_json::from_str(&String::from_utf8_lossy(&body))
-            .map_err(|error| Failure::Unavailable(format!("the list is malformed: {error}")))?;
+            .map_err(|error| {
+                Failure::Unavailable(format!("the list is malformed: {error}"), None)
+            })?;
         drop(body);
         let version = list.metadata.resource_version.unwrap_or_default();
         if is_first {
@@ -291,7 +294,8 @@ impl Watcher {
             cursor.record_oversized_page();
             return Err(timeout_failure("a list"));
         };
-        let bytes = read.map_err(|error| Failure::Unavailable(format_error_chain(&error)))? as u64;
+        let bytes =
+            read.map_err(|error| Failure::Unavailable(format_error_chain(&error), None))? as u64;
         if bytes == limit {
             cursor.record_oversized_page();
             return Ok(None);
@@ -334,7 +338,9 @@ impl Watcher {
                 Ok(Ok(Some(event))) => event,
                 Ok(Err(e)) => return Err(classify_error(&e).into()),
                 Ok(Ok(None)) if !got_event && start.elapsed() <= MIN_WATCH_DURATION => {
-                    return Err(Failure::Unavailable("a watch ended immediately".to_owned()).into());
+                    return Err(
+                        Failure::Unavailable("a watch ended immediately".to_owned(), None).into()
+                    );
                 }
                 // The watch ended or timed out. It restarts from the current position.
                 Ok(Ok(None)) | Err(_) => {
@@ -404,17 +410,20 @@ async fn check_version(api: &ObservedClient, cursor: &mut Cursor) -> Result<Comp
 }
 
 fn build_failure(error: &kube::core::request::Error) -> Failure {
-    Failure::Unavailable(format!("cannot build the request: {error}"))
+    Failure::Unavailable(format!("cannot build the request: {error}"), None)
 }
 
 fn timeout_failure(what: &str) -> Failure {
-    Failure::Unavailable(format!("no response to {what} within {} s", RESPONSE_TIMEOUT.as_secs()))
+    Failure::Unavailable(
+        format!("no response to {what} within {} s", RESPONSE_TIMEOUT.as_secs()),
+        None,
+    )
 }
 
 /// Classifies a client error by its effect on the watch position.
 pub fn classify_error(error: &kube::Error) -> Failure {
     let kube::Error::Api(status) = error else {
-        return Failure::Unavailable(format_error_chain(error));
+        return Failure::Unavailable(format_error_chain(error), find_certificate_problem(error));
     };
     let message = status.message.clone();
     // A server that was restored from a backup returns this for resource versions that it has not
@@ -424,11 +433,14 @@ pub fn classify_error(error: &kube::Error) -> Failure {
     match status.code {
         410 => Failure::Expired(message),
         _ if ahead => Failure::Expired(message),
-        401 => Failure::Unavailable(KubeError::Unauthorized(message).to_string()),
+        401 => {
+            let error = KubeError::Unauthorized(message);
+            Failure::Unavailable(error.to_string(), error.auth_problem())
+        }
         403 => Failure::Forbidden(message),
         404 => Failure::Absent,
         429 => Failure::Busy(message, Duration::from_secs(u64::from(retry.clamp(1, 60)))),
         _ if retry > 0 => Failure::Busy(message, Duration::from_secs(u64::from(retry.min(60)))),
-        code => Failure::Unavailable(format!("{code} {}: {message}", status.reason)),
+        code => Failure::Unavailable(format!("{code} {}: {message}", status.reason), None),
     }
 }

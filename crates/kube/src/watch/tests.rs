@@ -174,7 +174,7 @@ async fn a_list_that_always_breaks_off_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn a_list_that_never_completes_is_reported() {
     let expired = Failure::Expired("the continue token has expired".to_owned());
-    let outage = Failure::Unavailable("connection refused".to_owned());
+    let outage = Failure::Unavailable("connection refused".to_owned(), None);
     let registry = WatchRegistry::default();
     let health = registry.register("things");
     for _ in 0..8 {

@@ -179,7 +179,7 @@ mod tests {
             complete,
             objects: 0,
             version: 0,
-            failure: failing.then(|| (now, Failure::Unavailable("refused".into()))),
+            failure: failing.then(|| (now, Failure::Unavailable("refused".into(), None))),
             lost: false,
             last_response: responded.then_some(now),
         }

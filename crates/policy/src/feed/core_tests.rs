@@ -170,7 +170,7 @@ fn a_transient_404_removes_no_policy() {
         // A different failure in between gets its own start time, and does not clear `lost`.
         feed.receive(
             Source::ClusterPolicies,
-            Update::Failed(Failure::Unavailable("refused".into())),
+            Update::Failed(Failure::Unavailable("refused".into(), None)),
         );
         let state = feed.core.sources().into_iter().find(|s| s.source == Source::ClusterPolicies);
         let since = state.and_then(|state| Some(state.failure.filter(|_| state.lost)?.0));
@@ -226,7 +226,7 @@ fn watch_failures_are_reported_and_change_nothing() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[("a/x", 1)]);
     let before = feed.world.clone();
-    feed.receive(Source::LocalPods, Update::Failed(Failure::Unavailable("refused".into())));
+    feed.receive(Source::LocalPods, Update::Failed(Failure::Unavailable("refused".into(), None)));
     feed.now += std::time::Duration::from_secs(9);
     feed.receive(Source::LocalPods, Update::Failed(Failure::Forbidden("no list".into())));
     let state = feed.core.sources().into_iter().find(|s| s.source == Source::LocalPods).unwrap();
@@ -256,7 +256,10 @@ fn a_403_from_a_starting_server_removes_no_policy() {
     let mut feed = Feed::new();
     feed.core.expect_cache([Source::ClusterPolicies].into());
     feed.apply_cache(&[(Source::ClusterPolicies, "guard", 1)]);
-    feed.receive(Source::ClusterPolicies, Update::Failed(Failure::Unavailable("refused".into())));
+    feed.receive(
+        Source::ClusterPolicies,
+        Update::Failed(Failure::Unavailable("refused".into(), None)),
+    );
     feed.now += std::time::Duration::from_secs(600);
     feed.receive(
         Source::ClusterPolicies,
@@ -482,7 +485,7 @@ proptest! {
                     *objects = names.iter().map(|n| (name(*n), version)).collect();
                     send_list(&mut feed, &server, source);
                 }
-                Event::Fail => feed.receive(source, Update::Failed(Failure::Unavailable("x".into()))),
+                Event::Fail => feed.receive(source, Update::Failed(Failure::Unavailable("x".into(), None))),
             }
         }
         // Finally, list every watched source.

@@ -5,7 +5,7 @@ use std::time::Instant;
 use weft_proto::api::{Condition, Health, PolicySource, Reason};
 
 use super::core::{REJECTION_GRACE_PERIOD_S, Source, SourceState};
-use weft_kube::hint_for_error;
+use weft_kube::AuthProblem;
 use weft_kube::watch::Failure;
 
 /// How long a watch may fail before a health condition is raised, in seconds.
@@ -112,7 +112,7 @@ pub(super) fn status(
 
 fn describe_failure(failure: &Failure) -> String {
     match failure {
-        Failure::Expired(why) | Failure::Unavailable(why) | Failure::Busy(why, _) => why.clone(),
+        Failure::Expired(why) | Failure::Unavailable(why, _) | Failure::Busy(why, _) => why.clone(),
         Failure::Forbidden(why) => format!("denied: {why}"),
         Failure::Absent => "not served by this API server".to_owned(),
     }
@@ -178,9 +178,10 @@ fn conditions(enforcement: &str, sources: &[SourceState], now: Instant) -> Vec<C
                 "cannot watch {} for {seconds} s ({why}); {enforcement}",
                 source.source.name(),
             ),
-            hint_for_error(&why)
-                .unwrap_or("restore the API server or the network path to it; no other action is needed")
-                .to_owned(),
+            failure.auth_problem().map_or(
+                "restore the API server or the network path to it; no other action is needed",
+                AuthProblem::hint,
+            ),
         ));
     }
     all
@@ -237,7 +238,7 @@ mod tests {
     #[test]
     fn an_outage_is_reported_after_the_grace_period() {
         let since = Instant::now();
-        let down = || Some((since, Failure::Unavailable("refused".into())));
+        let down = || Some((since, Failure::Unavailable("refused".into(), None)));
         let sources = [state(Source::Policies, down()), state(Source::LocalPods, None)];
         let at = |s| status(true, None, &sources, since + Duration::from_secs(s));
         assert!(at(59).conditions.is_empty());

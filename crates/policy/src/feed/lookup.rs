@@ -101,7 +101,7 @@ impl ApiPodLookup {
                 }
                 Ok(item) => return Some(item),
                 Err(error) => match classify_error(&error) {
-                    Failure::Unavailable(why) | Failure::Busy(why, _) => {
+                    Failure::Unavailable(why, _) | Failure::Busy(why, _) => {
                         tracing::debug!(path, "API server is unavailable: {why}");
                     }
                     other => {

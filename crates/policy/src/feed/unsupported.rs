@@ -100,9 +100,10 @@ async fn fetch<T: DeserializeOwned>(
         Some(params) => ("list", Request::new(path).list_metadata(&params)),
         None => ("get", Request::new(path).list(&ListParams::default())),
     };
-    let request = request.map_err(|e| Failure::Unavailable(e.to_string()))?;
+    let request = request.map_err(|e| Failure::Unavailable(e.to_string(), None))?;
     let response = timeout(REQUEST_TIMEOUT, api.client.request::<T>(request)).await;
     api.record(verb, resource, response.as_ref().ok());
-    let response = response.map_err(|_| Failure::Unavailable("request timed out".to_owned()))?;
+    let response =
+        response.map_err(|_| Failure::Unavailable("request timed out".to_owned(), None))?;
     response.map_err(|error| classify_error(&error))
 }
