@@ -80,6 +80,7 @@ impl Wiring {
             dataplane: self.dataplane.clone(),
             kube: self.kube(),
             status: status.clone(),
+            tracker: self.tracker.clone(),
             addresses: overlay.addresses.clone(),
             policy: pods.policy.clone(),
             egress_ip: Box::new({

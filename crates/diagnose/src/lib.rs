@@ -39,6 +39,7 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{BackendError, IpamService};
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
+use weft_health::tracker::ConditionTracker;
 use weft_host::machine;
 use weft_kube::Kube;
 use weft_mesh::MeshHandle;
@@ -83,6 +84,8 @@ pub struct Diagnostics {
     pub kube: Option<Kube>,
     /// This node's status and readiness.
     pub status: Arc<dyn StatusBackend>,
+    /// Knows the key fingerprints that a report must redact.
+    pub tracker: Arc<ConditionTracker>,
     /// The overlay addresses of all members.
     pub addresses: Arc<OverlayAddresses>,
     /// Explains the decisions of network policy.

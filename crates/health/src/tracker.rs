@@ -1,6 +1,7 @@
 //! State kept between evaluations of the conditions: when each condition started, and the cluster
 //! key's fingerprint, which operators compare between nodes.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +32,8 @@ pub struct ConditionTracker {
 struct FingerprintCache {
     key: String,
     fingerprint: Option<String>,
+    /// The fingerprints of this key and of earlier ones.
+    known: BTreeSet<String>,
 }
 
 impl ConditionTracker {
@@ -70,17 +73,24 @@ impl ConditionTracker {
     pub fn fingerprint(&self, key: &str) -> Option<String> {
         let mut cache = lock(&self.fingerprint_cache);
         if cache.key != key {
-            *cache = FingerprintCache { key: key.to_owned(), fingerprint: None };
+            (cache.key, cache.fingerprint) = (key.to_owned(), None);
             let (key, shared) = (key.to_owned(), Arc::clone(&self.fingerprint_cache));
             tokio::task::spawn_blocking(move || {
                 let fingerprint = weft_config::fingerprint(&key);
                 let mut cache = lock(&shared);
                 if cache.key == key {
+                    cache.known.insert(fingerprint.clone());
                     cache.fingerprint = Some(fingerprint);
                 }
             });
         }
         cache.fingerprint.clone()
+    }
+
+    /// Returns every fingerprint that [`Self::fingerprint`] may have returned in this run,
+    /// including those of replaced keys.
+    pub fn known_fingerprints(&self) -> BTreeSet<String> {
+        lock(&self.fingerprint_cache).known.clone()
     }
 }
 
@@ -133,5 +143,6 @@ mod tests {
         };
         assert_eq!(fingerprint, weft_config::fingerprint("a key"));
         assert_eq!(tracker.fingerprint("another"), None);
+        assert!(tracker.known_fingerprints().contains(&fingerprint), "the log may still have it");
     }
 }

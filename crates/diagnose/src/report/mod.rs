@@ -3,7 +3,7 @@
 pub mod pseudonyms;
 mod recent_log;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::Token;
 use weft_netlink::sysctl;
@@ -61,7 +61,9 @@ pub(crate) async fn gather(diagnostics: &Diagnostics, names: bool) -> Result<Fil
         files.insert(name.to_owned(), String::from_utf8_lossy(&json).into_owned());
     }
     files.insert("agent.log".to_owned(), recent_log::read());
-    files.values_mut().for_each(|text| *text = redact_fingerprints(text));
+    // Read after the files, so that the set has every fingerprint that they contain.
+    let fingerprints = diagnostics.tracker.known_fingerprints();
+    files.values_mut().for_each(|text| *text = redact_fingerprints(text, &fingerprints));
 
     // None of these files should contain a secret. This is a safeguard in case one leaks by
     // mistake.
@@ -75,22 +77,9 @@ pub(crate) async fn gather(diagnostics: &Diagnostics, names: bool) -> Result<Fil
 }
 
 /// Redacts key fingerprints, which appear in the log and in conditions and could be used to verify
-/// guessed keys. A fingerprint is any word of eight hexadecimal digits that follows
-/// "fingerprint" in the same log line or JSON string.
-fn redact_fingerprints(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for message in text.split_inclusive(['\n', '"']) {
-        let (before, after) =
-            message.split_at(message.find("fingerprint").unwrap_or(message.len()));
-        out.push_str(before);
-        for word in after.split_inclusive(' ') {
-            match word.bytes().take_while(u8::is_ascii_hexdigit).count() {
-                8 => out.extend(["(secret)", &word[8..]]),
-                _ => out.push_str(word),
-            }
-        }
-    }
-    out
+/// guessed keys.
+fn redact_fingerprints(text: &str, fingerprints: &BTreeSet<String>) -> String {
+    fingerprints.iter().fold(text.to_owned(), |text, known| text.replace(known, "(secret)"))
 }
 
 fn dump_kernel_state(names: bool) -> Files {
@@ -122,15 +111,14 @@ mod tests {
     fn fingerprints_are_redacted_but_node_ids_are_not() {
         let text = "node 4fe76d7d: the fingerprint of this node's is de561e1b\"}";
         let left = "node 4fe76d7d: the fingerprint of this node's is (secret)\"}";
-        assert_eq!(redact_fingerprints(text), left);
+        assert_eq!(redact_fingerprints(text, &["de561e1b".to_owned()].into()), left);
     }
 
     #[test]
-    fn redaction_extends_to_the_end_of_the_message_and_no_further() {
-        let hint = "`agent config` there shows the fingerprint of its key, which on this node is";
-        for end in ["\n", "\",\"message\":\""] {
-            let text = format!("{hint} de561e1b{end}node 4fe76d7d");
-            assert_eq!(redact_fingerprints(&text), format!("{hint} (secret){end}node 4fe76d7d"));
-        }
+    fn redaction_covers_every_key_and_does_not_depend_on_the_wording() {
+        let known = ["0badcafe", "de561e1b"].map(str::to_owned).into();
+        let text = "the key was 0badcafe\nnode 4fe76d7d has de561e1b";
+        let left = "the key was (secret)\nnode 4fe76d7d has (secret)";
+        assert_eq!(redact_fingerprints(text, &known), left);
     }
 }
