@@ -72,6 +72,8 @@ struct Misconfiguration {
     why: String,
     /// What to set instead.
     change: String,
+    /// Whether the change sets `clusterCIDR`.
+    sets_cluster_cidr: bool,
 }
 
 fn check_cluster_cidr(pods: &[IpNet], ranges: &[IpNet]) -> Option<Misconfiguration> {
@@ -86,6 +88,7 @@ fn check_cluster_cidr(pods: &[IpNet], ranges: &[IpNet]) -> Option<Misconfigurati
             format_ranges(pods)
         ),
         change: format!("clusterCIDR to {COVERING_RANGE}"),
+        sets_cluster_cidr: true,
     })
 }
 
@@ -127,7 +130,8 @@ fn describe_cause(cause: &MasqueradeCause, ranges: &[IpNet]) -> Misconfiguration
             format!("interfaceNamePrefix (under detectLocal) to {VETH_PREFIX}"),
         ),
     };
-    Misconfiguration { why, change }
+    let sets_cluster_cidr = matches!(cause, MasqueradeCause::NodeCidr | MasqueradeCause::Bridge);
+    Misconfiguration { why, change, sets_cluster_cidr }
 }
 
 fn condition(problems: &[Misconfiguration]) -> Condition {
@@ -136,7 +140,7 @@ fn condition(problems: &[Misconfiguration]) -> Condition {
     };
     let changes = join(|problem| &problem.change, ", and ");
     // Emptying `clusterCIDR` would help only until the next kubeadm upgrade.
-    let caveat = if changes.contains("clusterCIDR to") {
+    let caveat = if problems.iter().any(|problem| problem.sets_cluster_cidr) {
         " (an empty clusterCIDR is filled in again when kubeadm upgrades)"
     } else {
         ""
@@ -161,6 +165,17 @@ fn condition(problems: &[Misconfiguration]) -> Condition {
 mod tests {
     use super::super::services::cluster_ip_overlap;
     use super::*;
+
+    #[test]
+    fn the_kubeadm_caveat_accompanies_only_a_change_of_cluster_cidr() {
+        let ranges = ["10.32.0.0/12".parse().unwrap()];
+        let has_caveat = |problem| condition(&[problem]).hint.contains("kubeadm upgrades");
+        assert!(has_caveat(describe_cause(&MasqueradeCause::NodeCidr, &ranges)));
+        assert!(has_caveat(describe_cause(&MasqueradeCause::Bridge, &ranges)));
+        assert!(!has_caveat(describe_cause(&MasqueradeCause::Prefix("veth".into()), &ranges)));
+        let pods = ["10.244.0.0/16".parse().unwrap()];
+        assert!(has_caveat(check_cluster_cidr(&pods, &ranges).unwrap()));
+    }
 
     #[test]
     fn cluster_cidr_must_contain_the_pod_cidr() {
