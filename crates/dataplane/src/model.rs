@@ -110,9 +110,6 @@ pub struct Nexthop {
     pub via: Via,
 }
 
-/// Start of the displayed text of [`Op::DelDefault`], which the device name follows.
-pub(crate) const DEL_DEFAULT_PREFIX: &str = "delete default route from ";
-
 /// The address that a pod's host-side veth gets before the agent deletes a DHCP client's address
 /// from it. Without any IPv4 address left, the kernel would delete the pod's route. A loopback
 /// address is used, because it is already local on every host.
@@ -553,7 +550,7 @@ impl std::fmt::Display for Op {
             Self::SetRoute((net, _), _) => write!(f, "set route {net}"),
             Self::DelPodRoute(net, dev) => write!(f, "delete pod route {net} from {dev}"),
             Self::SetPodRoute(net, route) => write!(f, "set pod route {net} on {}", route.dev),
-            Self::DelDefault(route) => write!(f, "{DEL_DEFAULT_PREFIX}{}", route.dev),
+            Self::DelDefault(route) => write!(f, "delete default route from {}", route.dev),
             Self::SetSysctl(path, value) => write!(f, "write {value} to /proc/sys/{path}"),
         }
     }

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use weft_proto::api::{Condition, Reason};
 
 use super::desired::condition;
-use super::model::{DEL_DEFAULT_PREFIX, Link, Op};
+use super::model::{Link, Op};
 
 /// Period over which weft's repairs of a kernel object are counted, to detect software that keeps
 /// reverting it.
@@ -36,9 +36,30 @@ const DHCP_HINT: &str = "a DHCP client is treating pod interfaces as NICs: confi
      weft*. For dhcpcd: `sed -i '1i denyinterfaces weft*' /etc/dhcpcd.conf && systemctl restart \
      dhcpcd`. For ConnMan, add `weft` to NetworkInterfaceBlacklist in /etc/connman/main.conf";
 
-/// Identifies a repair by its description and the index of the pod veth that it concerns, or 0. The
-/// index distinguishes a later veth of the same name.
-pub(crate) type Repair = (String, u32);
+/// Identifies a repair of a kernel object.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Repair {
+    description: String,
+    /// The index of the pod veth that the repair concerns, or 0. It distinguishes a later veth of
+    /// the same name.
+    veth_index: u32,
+    kind: RepairKind,
+}
+
+impl Repair {
+    /// Creates a repair that concerns neither a pod veth nor a DHCP client.
+    pub(crate) fn new(description: String) -> Self {
+        Self { description, veth_index: 0, kind: RepairKind::Other }
+    }
+}
+
+/// Distinguishes the repairs that undo a DHCP client's changes from all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RepairKind {
+    DelDefaultRoute,
+    DelLinkLocalAddress,
+    Other,
+}
 
 /// weft's repairs of kernel objects in the last minute, by object. Frequent repairs reveal software
 /// that keeps reverting them.
@@ -63,13 +84,19 @@ pub(crate) fn as_repair(op: &Op, links: &BTreeMap<String, Link>, churn: bool) ->
     if let Op::DelAddr(_, IpNet::V4(net)) = op
         && net.addr().is_link_local()
     {
-        return Some((DEL_LINK_LOCAL.to_owned(), 0));
+        let kind = RepairKind::DelLinkLocalAddress;
+        return Some(Repair { description: DEL_LINK_LOCAL.to_owned(), veth_index: 0, kind });
     }
-    match op.host_veth().map(|name| links.get(name).map_or(0, |link| link.index)) {
-        None => Some((op.to_string(), 0)),
-        Some(0) if churn => None,
-        Some(index) => Some((op.to_string(), index)),
-    }
+    let veth_index = match op.host_veth().map(|name| links.get(name).map_or(0, |link| link.index)) {
+        None => 0,
+        Some(0) if churn => return None,
+        Some(index) => index,
+    };
+    let kind = match op {
+        Op::DelDefault(_) => RepairKind::DelDefaultRoute,
+        _ => RepairKind::Other,
+    };
+    Some(Repair { description: op.to_string(), veth_index, kind })
 }
 
 impl RepairConflicts {
@@ -97,8 +124,9 @@ impl RepairConflicts {
             .repairs
             .iter()
             // One default route is enough: it disconnects the host, and ConnMan adds one for each new veth.
-            .filter(|((what, _), history)| {
-                history.times.len() >= CONFLICT_THRESHOLD || what.starts_with(DEL_DEFAULT_PREFIX)
+            .filter(|(repair, history)| {
+                history.times.len() >= CONFLICT_THRESHOLD
+                    || repair.kind == RepairKind::DelDefaultRoute
             })
             .collect();
         if contested.is_empty() {
@@ -107,18 +135,16 @@ impl RepairConflicts {
         contested.sort_by_key(|(_, history)| (history.rank, Reverse(history.times.len())));
         let listed = contested.iter().take(MAX_LISTED_REPAIRS);
         let listed: Vec<_> = listed
-            .map(|((what, _), history)| match history.times.len() {
-                1 => format!("`{what}`"),
-                count => format!("`{what}` {count} times"),
+            .map(|(Repair { description, .. }, history)| match history.times.len() {
+                1 => format!("`{description}`"),
+                count => format!("`{description}` {count} times"),
             })
             .collect();
         let more = match contested.len().saturating_sub(MAX_LISTED_REPAIRS) {
             0 => String::new(),
             n => format!(", and {n} more"),
         };
-        let by_dhcp = contested
-            .iter()
-            .any(|((what, _), _)| what.starts_with(DEL_DEFAULT_PREFIX) || what == DEL_LINK_LOCAL);
+        let by_dhcp = contested.iter().any(|(repair, _)| repair.kind != RepairKind::Other);
         Some(condition(
             Reason::KernelFight,
             format!(
@@ -149,8 +175,12 @@ mod tests {
     use super::super::model::{DhcpDefault, LinkKind, LinkSpec, Observed, PodRoute};
     use super::*;
 
+    fn repair(description: String, veth_index: u32) -> Repair {
+        Repair { description, veth_index, kind: RepairKind::Other }
+    }
+
     fn route(n: u32) -> Repair {
-        (format!("set route {n}"), 0)
+        repair(format!("set route {n}"), 0)
     }
 
     #[test]
@@ -164,8 +194,10 @@ mod tests {
         assert_eq!(conflicts.condition(at(4)), None);
         // Repairing many different objects once, as after a flush, is not a conflict.
         for n in 0..2000 {
-            conflicts
-                .record(at(5), [route(100 + n), ("configure host-side veth wefta".to_owned(), n)]);
+            conflicts.record(
+                at(5),
+                [route(100 + n), repair("configure host-side veth wefta".to_owned(), n)],
+            );
         }
         assert_eq!(conflicts.condition(at(5)), None);
         assert!(conflicts.repairs.len() <= MAX_TRACKED_REPAIRS);
@@ -217,14 +249,14 @@ mod tests {
         let classify = |op: &Op, churn| as_repair(op, &observed.links, churn);
         for op in [Op::DelPodRoute(net, other.clone()), Op::DelNeigh(other, net.addr())] {
             assert_eq!(classify(&op, true), None);
-            assert_eq!(classify(&op, false), Some((op.to_string(), 0)));
+            assert_eq!(classify(&op, false), Some(repair(op.to_string(), 0)));
         }
         let route = PodRoute { dev: own.clone(), src: None };
         for op in [Op::SetPodRoute(net, route), Op::SetNeigh(own, net.addr(), [2; 6])] {
-            let expected = Some((op.to_string(), 7));
+            let expected = Some(repair(op.to_string(), 7));
             assert_eq!(classify(&op, true), expected, "the next veth has a different index");
         }
         let peer_neigh = Op::SetNeigh("weft-vx".to_owned(), net.addr(), [2; 6]);
-        assert_eq!(classify(&peer_neigh, true), Some((peer_neigh.to_string(), 0)));
+        assert_eq!(classify(&peer_neigh, true), Some(repair(peer_neigh.to_string(), 0)));
     }
 }

@@ -18,7 +18,7 @@ use crate::foreign::{
     cni_chains, conntrack_usage, docker, forward_chains, iptables_legacy, policy_routing,
     weft_tables,
 };
-use crate::repair_conflicts::as_repair;
+use crate::repair_conflicts::{Repair, as_repair};
 use crate::rp_filter_check;
 use crate::sysctl_paths::{IP_FORWARD, accept_ra_path, ipv6_forwarding_path, rp_filter_path};
 use weft_host::machine::now_ms;
@@ -68,7 +68,7 @@ impl Driver {
         self.schedule_reap();
         if !is_rule_update && let Ok(Some(what)) = &repaired {
             self.record_repair(1, what);
-            self.diagnostics.conflicts.record(Instant::now(), [((*what).to_owned(), 0)]);
+            self.diagnostics.conflicts.record(Instant::now(), [Repair::new((*what).to_owned())]);
         }
         // The plugin may still be wiring a new veth. Finishing that work first does not count as a repair.
         let is_for_new_veth = |op: &Op| {
@@ -140,7 +140,7 @@ impl Driver {
         self.diagnostics.conditions.insert("policy routing", found.conditions);
         for what in found.repaired {
             self.record_repair(1, &what);
-            self.diagnostics.conflicts.record(Instant::now(), [(what, 0)]);
+            self.diagnostics.conflicts.record(Instant::now(), [Repair::new(what)]);
         }
     }
 
@@ -257,7 +257,7 @@ impl Driver {
             tracing::debug!(change = what, "other rules in iptables have changed");
         } else {
             self.record_repair(edits.len(), what);
-            self.diagnostics.conflicts.record(Instant::now(), [(what.to_owned(), 0)]);
+            self.diagnostics.conflicts.record(Instant::now(), [Repair::new(what.to_owned())]);
         }
         let found = forward_chains::observe(&mut self.sockets.nft, &self.target.desired.ranges)?;
         self.diagnostics.forward_rules = found.own_rules();
