@@ -178,17 +178,15 @@ async fn policy_step(diagnostics: &Diagnostics, flow: Flow, direction: &str) -> 
     diagnostics.policy.catch_up().await;
     match diagnostics.policy.explain_policy(question).await {
         Ok(explanation) => {
-            let side =
-                if direction == "egress" { &explanation.egress } else { &explanation.ingress };
-            // Take this direction's line from the `agent policy explain` output, and the lines
-            // indented below it.
-            let text = explanation.to_string();
-            let mut lines =
-                text.lines().skip_while(|line| !line.starts_with(&format!("  {direction} ")));
-            let first = lines.next().into_iter();
-            let lines = first.chain(lines.take_while(|line| line.starts_with("   ")));
-            let lines: Vec<String> =
-                lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+            let (side, lines) = if direction == "egress" {
+                (&explanation.egress, explanation.describe_egress())
+            } else {
+                (&explanation.ingress, explanation.describe_ingress())
+            };
+            let lines: Vec<String> = lines
+                .iter()
+                .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+                .collect();
             let notes = if side.allowed { &[][..] } else { &explanation.notes };
             step(side.allowed, [&lines[..], notes].concat().join("; "))
         }

@@ -214,31 +214,43 @@ impl fmt::Display for Explanation {
             self.protocol,
             self.port
         )?;
-        let port = format!("{} {}", self.protocol, self.port);
-        let sides =
-            [("egress", &self.egress, &self.ingress), ("ingress", &self.ingress, &self.egress)];
-        for (name, side, other) in sides {
-            writeln!(f, "  {name:<8} {}", side.reason.format_verdict(side, name))?;
-            for passed in &side.passed {
-                writeln!(f, "           after Pass by {}", passed.describe("", name))?;
-            }
-            if let Reason::NoRule { nearest, .. } = &side.reason {
-                if let Some(nearest) = nearest {
-                    let other = other.name();
-                    writeln!(f, "           {}", nearest.describe(&other, &port))?;
-                }
-            } else if !side.isolated_by.is_empty() {
-                writeln!(f, "           isolated by {}", join_names(&side.isolated_by))?;
-            }
-            if !side.here && side.pod.is_some() {
-                writeln!(f, "           enforced by the agent of that pod's node")?;
-            }
+        for line in self.describe_egress().into_iter().chain(self.describe_ingress()) {
+            writeln!(f, "{line}")?;
         }
         self.notes.iter().try_for_each(|note| writeln!(f, "  note     {note}"))
     }
 }
 
 impl Explanation {
+    /// Returns the indented lines that explain the egress verdict.
+    pub fn describe_egress(&self) -> Vec<String> {
+        self.describe_side("egress", &self.egress, &self.ingress)
+    }
+
+    /// Returns the indented lines that explain the ingress verdict.
+    pub fn describe_ingress(&self) -> Vec<String> {
+        self.describe_side("ingress", &self.ingress, &self.egress)
+    }
+
+    fn describe_side(&self, name: &str, side: &Side, other: &Side) -> Vec<String> {
+        let mut lines = vec![format!("  {name:<8} {}", side.reason.format_verdict(side, name))];
+        for passed in &side.passed {
+            lines.push(format!("           after Pass by {}", passed.describe("", name)));
+        }
+        if let Reason::NoRule { nearest, .. } = &side.reason {
+            if let Some(nearest) = nearest {
+                let port = format!("{} {}", self.protocol, self.port);
+                lines.push(format!("           {}", nearest.describe(&other.name(), &port)));
+            }
+        } else if !side.isolated_by.is_empty() {
+            lines.push(format!("           isolated by {}", join_names(&side.isolated_by)));
+        }
+        if !side.here && side.pod.is_some() {
+            lines.push("           enforced by the agent of that pod's node".to_owned());
+        }
+        lines
+    }
+
     /// Returns (pod address, peer address) for each end of the explained connection that is a pod.
     pub fn pods(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
         let ends = [(&self.egress, &self.ingress), (&self.ingress, &self.egress)];
