@@ -35,7 +35,8 @@ impl Subject {
     }
 
     pub(crate) fn problem(&self, reason: Reason, why: &str) -> Problem {
-        Problem { subject: Some(self.clone()), ..Problem::new(reason, &format!("{self}: {why}")) }
+        let problem = Problem::new(reason, &format!("{self}: {why}"));
+        Problem { subject: Some(self.clone()), why: sanitize(why), ..problem }
     }
 
     /// Returns a problem that causes an Event on the object, but does not degrade the node.
@@ -61,6 +62,8 @@ impl std::fmt::Display for Subject {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Problem {
     pub subject: Option<Subject>,
+    /// The condition's message without the subject.
+    pub why: String,
     pub condition: Condition,
     /// Whether the problem is only a note in the node's status. The object still gets a warning.
     is_note: bool,
@@ -114,6 +117,7 @@ impl Problem {
         };
         Self {
             subject: None,
+            why: sanitize(message),
             condition: Condition::new(Health::Degraded, reason, sanitize(message), hint),
             is_note: false,
         }

@@ -50,7 +50,7 @@ impl<'a> Evidence<'a> {
         let mut problems = BTreeMap::new();
         for problem in self.problems {
             if let Some(subject) = &problem.subject {
-                problems.entry(subject).or_insert(&problem.condition);
+                problems.entry(subject).or_insert(problem);
             }
         }
         let mut verdicts = Vec::new();
@@ -59,10 +59,7 @@ impl<'a> Evidence<'a> {
                 for (name, object) in all {
                     let subject = Subject::new(kind, &object.metadata);
                     let verdict = match problems.get(&subject) {
-                        Some(condition) => {
-                            let why = condition.message.strip_prefix(&format!("{subject}: "));
-                            self.failure(&condition.reason, why.unwrap_or(&condition.message))
-                        }
+                        Some(problem) => self.failure(&problem.condition.reason, &problem.why),
                         None => judge(self, name),
                     };
                     verdicts.push((subject, object, verdict));
