@@ -29,7 +29,7 @@ mod tests;
 pub mod transport;
 
 pub use crate::dialling::density::MAX_FULL_MESH_SIZE;
-pub use crate::dialling::targets::resolve as resolve_target;
+pub use crate::dialling::targets::{UNRESOLVED_REASON, resolve as resolve_target};
 pub use crate::membership::duplicate_identity::DuplicateIdentity;
 pub use crate::records::ledger_heads::HeadCallback;
 pub use crate::transport::rejections::PeerRejection;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weft_mesh::UNRESOLVED_REASON;
 use weft_proto::id::{NodeId, RaftId};
 
 use super::bootstrap::{BootstrapPlan, PeerResponse, seat_of_address, truncate_members};
@@ -133,7 +134,8 @@ impl QueryRound<'_> {
         if !reasons.is_empty() {
             why = format!("{why} ({})", reasons.join("; "));
         }
-        let is_unknown = |entry: &&&str| reason(entry).is_some_and(|r| r.contains("not resolve"));
+        let is_unknown =
+            |entry: &&&str| reason(entry).is_some_and(|r| r.contains(UNRESOLVED_REASON));
         let unknown: Vec<&str> = missing.iter().filter(is_unknown).copied().collect();
         let Some(first) = unknown.first() else {
             let hint = format!(

@@ -8,6 +8,10 @@ use weft_proto::id::NodeId;
 
 use weft_host::lookup::Resolver;
 
+/// Part of the error for a host name that cannot be resolved. A target keeps only the text of its
+/// error, so the hint of a waiting bootstrap node matches this text.
+pub const UNRESOLVED_REASON: &str = "does not resolve";
+
 /// Dial state of a target (a configured peer address).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) enum Phase {
@@ -144,7 +148,7 @@ pub async fn resolve(target: &str, default_port: u16) -> Result<Vec<SocketAddr>,
     match LOOKUPS.resolve(&host, port).await {
         Ok(found) if found.is_empty() => Err(format!("`{host}` has no address")),
         Ok(found) => Ok(found.into_iter().take(16).collect()),
-        Err(e) => Err(format!("`{host}` does not resolve: {e}")),
+        Err(e) => Err(format!("`{host}` {UNRESOLVED_REASON}: {e}")),
     }
 }
 
