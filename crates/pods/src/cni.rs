@@ -3,6 +3,7 @@
 //! The configuration file tells the runtime that this node has a pod network, so it is written only
 //! once the agent can serve ADD.
 
+use std::collections::HashMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -136,9 +137,43 @@ fn bin_dirs(config: &Config) -> impl Iterator<Item = &Path> {
     [&config.old_cni_bin_dir, &config.cni_bin_dir].into_iter().flatten().map(PathBuf::as_path)
 }
 
+/// A file's inode number and ctime, which change with its content or its mode.
+type FileVersion = (u64, i64, i64);
+
+fn file_version(path: &Path) -> Option<FileVersion> {
+    fs::metadata(path).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))
+}
+
+/// The installed copies of the plugin binary that were compared with the original and found equal.
+/// The binary has megabytes, so a copy is read again only after it has changed.
+#[derive(Default)]
+pub(crate) struct VerifiedCopies(HashMap<PathBuf, FileVersion>);
+
+impl VerifiedCopies {
+    /// Makes `to` an executable copy of `original`. Returns true if it wrote the file.
+    fn update(&mut self, original: &Path, to: &Path) -> Result<bool, InstallError> {
+        let version = file_version(to);
+        if version.is_some() && self.0.get(to) == version.as_ref() {
+            return Ok(false);
+        }
+        let content = fs::read(original).map_err(|e| InstallError {
+            path: to.to_owned(),
+            source: io::Error::new(e.kind(), format!("{}: {e}", original.display())),
+        })?;
+        let is_written = write_if_changed(to, &content, 0o755)?;
+        if !is_written {
+            self.0.extend(version.map(|version| (to.to_owned(), version)));
+        }
+        Ok(is_written)
+    }
+}
+
 /// Installs the plugin binary in every plugin directory. Blocks on disk I/O.
-pub(crate) fn install_plugins(config: &Config) -> Result<(), InstallError> {
-    bin_dirs(config).try_for_each(install_plugin)
+pub(crate) fn install_plugins(
+    config: &Config,
+    verified: &mut VerifiedCopies,
+) -> Result<(), InstallError> {
+    bin_dirs(config).try_for_each(|dir| install_plugin(dir, verified))
 }
 
 /// Installs the configuration in every directory, and returns the conflicting files. Blocks on disk
@@ -153,13 +188,11 @@ pub fn install_conflists(config: &Config, text: &str) -> Result<ConfigConflicts,
 }
 
 /// Installs the plugin binary from the directory of the agent's executable.
-fn install_plugin(dir: &Path) -> Result<(), InstallError> {
+fn install_plugin(dir: &Path, verified: &mut VerifiedCopies) -> Result<(), InstallError> {
     let to = dir.join(PLUGIN);
     let fail = |source| InstallError { path: to.clone(), source };
     let binary = std::env::current_exe().map_err(fail)?.with_file_name(PLUGIN);
-    let content = fs::read(&binary)
-        .map_err(|e| fail(io::Error::new(e.kind(), format!("{}: {e}", binary.display()))))?;
-    if write_if_changed(&to, &content, 0o755)? {
+    if verified.update(&binary, &to)? {
         tracing::info!("CNI plugin installed as {}", to.display());
     }
     // If `statvfs` fails, assume that the plugin can be executed.
@@ -348,6 +381,29 @@ mod tests {
         assert!(hint(io::ErrorKind::NotFound).starts_with("mount"));
         fs::remove_dir(&dir).unwrap();
         assert!(hint(io::ErrorKind::NotFound).contains("delete the agent's pod"));
+    }
+
+    #[test]
+    fn a_verified_copy_is_compared_again_only_after_it_has_changed() {
+        let dir = TempDir::new();
+        let (original, copy) = (dir.join("original"), dir.join("copy"));
+        let mut verified = VerifiedCopies::default();
+        fs::write(&original, "plugin").unwrap();
+        assert!(verified.update(&original, &copy).unwrap());
+        assert!(!verified.update(&original, &copy).unwrap());
+
+        // Reading the original would fail now.
+        fs::remove_file(&original).unwrap();
+        assert!(!verified.update(&original, &copy).unwrap());
+
+        fs::write(&original, "plugin").unwrap();
+        // The kernel's ctime has the resolution of a timer tick.
+        let version = file_version(&copy);
+        while file_version(&copy) == version {
+            fs::write(&copy, "broken").unwrap();
+        }
+        assert!(verified.update(&original, &copy).unwrap());
+        assert_eq!(fs::read(&copy).unwrap(), b"plugin");
     }
 
     #[test]

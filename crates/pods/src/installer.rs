@@ -1,17 +1,17 @@
 //! Keeps the plugin and its configuration installed on the host.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use weft_api::backend::StatusBackend;
 use weft_config::Config;
 use weft_health::Conditions;
-use weft_host::machine;
+use weft_host::{lock, machine};
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::cni::{ConflistOptions, conflist};
 
-use crate::cni::{self, InstallError};
+use crate::cni::{self, InstallError, VerifiedCopies};
 use crate::conflist::CONFLIST;
 use crate::multus;
 
@@ -37,12 +37,14 @@ pub async fn run(
         fast_path: config.fast_path,
     };
     let text: Arc<str> = conflist(&options).into();
+    let verified = Arc::new(Mutex::new(VerifiedCopies::default()));
     loop {
         if status.readiness().ready {
             let (config, text, before_install) =
                 (Arc::clone(&config), Arc::clone(&text), before_install.clone());
+            let verified = Arc::clone(&verified);
             let install = move || {
-                cni::install_plugins(&config)?;
+                cni::install_plugins(&config, &mut lock(&verified))?;
                 if let Some(before_install) = before_install {
                     before_install(&config, &text)?;
                 }
