@@ -83,7 +83,8 @@ impl StatusReporter {
         }
     }
 
-    fn build_status(&self) -> Status {
+    /// Returns the status without the sections of the optional features.
+    fn core_status(&self) -> Status {
         let view = self.mesh.view();
         let ledger = self.consensus.ledger();
         let mut mesh = self.mesh.status();
@@ -102,7 +103,7 @@ impl StatusReporter {
         let ipam = ipam_status(self.me, &self.config.ranges, &ledger, &view, &stats, &consensus);
         let mut conditions = self.all_conditions(&consensus, &mesh, &stats, &ipam);
         self.tracker.set_start_times(&mut conditions);
-        let mut status = Status {
+        Status {
             health: conditions.iter().map(|c| c.health).max().unwrap_or_default(),
             conditions,
             node: NodeStatus {
@@ -130,11 +131,7 @@ impl StatusReporter {
             firewall: None,
             table_repairs: table_repairs::counts(),
             kubernetes: self.kubernetes.as_deref().map(KubeContext::status),
-        };
-        for feature in &self.features {
-            feature.fill_status(&mut status);
         }
-        status
     }
 
     /// Returns all conditions, worst first.
@@ -238,7 +235,15 @@ impl StatusReporter {
 
 impl StatusBackend for StatusReporter {
     fn status(&self) -> Status {
-        self.build_status()
+        let mut status = self.core_status();
+        for feature in &self.features {
+            feature.fill_status(&mut status);
+        }
+        status
+    }
+
+    fn conditions(&self) -> Vec<Condition> {
+        self.core_status().conditions
     }
 
     fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {

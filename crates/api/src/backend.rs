@@ -17,8 +17,8 @@ use weft_proto::api::dns::{FollowNames, NameChanges, NameRecord};
 use weft_proto::api::flows::Flows;
 use weft_proto::api::services::ServiceList;
 use weft_proto::api::{
-    AttachRequest, Attachment, ClusterStatus, GcReply, GcRequest, JoinNetwork, LeaseInfo,
-    NetworkInfo, NodeTakeover, Readiness, Status,
+    AttachRequest, Attachment, ClusterStatus, Condition, GcReply, GcRequest, JoinNetwork,
+    LeaseInfo, NetworkInfo, NodeTakeover, Readiness, Status,
 };
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::settings::Takeover;
@@ -84,6 +84,11 @@ impl Backends {
 pub trait StatusBackend: Send + Sync + 'static {
     /// Returns the full state of this node, for all status routes and the metrics.
     fn status(&self) -> Status;
+
+    /// Returns the conditions of [`Self::status`]. An implementation can omit the work for the rest.
+    fn conditions(&self) -> Vec<Condition> {
+        self.status().conditions
+    }
 
     /// Returns the status of all nodes in the cluster. An agent that cannot query its peers yet
     /// reports only itself.

@@ -29,7 +29,7 @@ impl Controller {
     /// Returns the conditions to publish, and how long each must persist first. The delay is
     /// staggered, so that nodes do not all report a cluster-wide problem at once.
     fn conditions_to_publish(&self, random: f64) -> (Vec<Condition>, Duration) {
-        let mut conditions = self.status.status().conditions;
+        let mut conditions = self.status.conditions();
         if !self.consensus.is_leader() {
             leave_to_leader(&mut conditions);
         }
