@@ -11,7 +11,7 @@ use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{IpamService, LeaseStats};
 use weft_config::Config;
 use weft_controller::KubeContext;
-use weft_dataplane::DataplaneHandle;
+use weft_dataplane::{DataplaneHandle, conntrack_usage_condition};
 use weft_health::restart::RestartRequests;
 use weft_health::tracker::ConditionTracker;
 use weft_health::{
@@ -147,6 +147,7 @@ impl StatusReporter {
         if all.iter().all(|condition| condition.reason != Reason::KernelFight) {
             all.extend(table_repairs::condition());
         }
+        all.extend(conntrack_usage_condition());
         all.extend(self.encryption.conditions());
         all.extend(self.policy.engine_conditions());
         all.extend(self.conditions.all());

@@ -9,9 +9,10 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use weft_api::Token;
 use weft_config::Endpoint;
+use weft_dataplane::conntrack_usage_condition;
 use weft_http::Request;
 use weft_proto::api::routes::Call;
-use weft_proto::api::{ApiError, TOKEN_HEADER};
+use weft_proto::api::{ApiError, Condition, TOKEN_HEADER};
 use weft_proto::names::SOCKET_FILE;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,6 +38,14 @@ pub(crate) enum ClientError {
          Set HTTP_ADDR if the agent listens on another address"
     )]
     Unreachable { address: SocketAddr, cause: io::Error },
+    /// The connection timed out while the kernel drops new connections.
+    #[error(
+        "cannot connect to the agent at {address}, because the {}; {}. Set RUN_DIR to reach the agent \
+         through its Unix socket",
+        usage.message,
+        usage.hint
+    )]
+    ConntrackFull { address: SocketAddr, usage: Box<Condition> },
     /// The response is not what an agent sends, so another program may be listening.
     #[error(
         "unexpected response from {address} ({detail}): is another program listening there \
@@ -159,7 +168,15 @@ impl Client {
             request = request.header(TOKEN_HEADER, token.reveal());
         }
         let unreachable = |cause| ClientError::Unreachable { address, cause };
-        let stream = self.connect(token.is_some()).map_err(unreachable)?;
+        let stream =
+            self.connect(token.is_some()).map_err(|cause| {
+                match conntrack_usage_condition()
+                    .filter(|_| cause.kind() == io::ErrorKind::TimedOut)
+                {
+                    Some(usage) => ClientError::ConntrackFull { address, usage: usage.into() },
+                    None => unreachable(cause),
+                }
+            })?;
         let response = request.send_blocking(stream).map_err(|error| match error {
             weft_http::Error::Io(cause) => unreachable(cause),
             weft_http::Error::InvalidResponse(detail) => self.invalid_response(detail),

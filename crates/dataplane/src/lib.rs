@@ -70,6 +70,7 @@ pub use firewall::egress_guard::EgressGuard;
 pub use firewall::fast_path::FastPathScope;
 pub use firewall::first_packet::FIRST_REQUEST_PRIORITY;
 pub use firewall::traffic::{Traffic, TrafficReader};
+pub use foreign::conntrack_usage::condition as conntrack_usage_condition;
 pub use foreign::weft_tables::{WeftTable, list_weft_tables};
 pub use handle::{Dataplane, DataplaneHandle};
 pub use hints::RETRY_HINT;

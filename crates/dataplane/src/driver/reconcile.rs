@@ -15,8 +15,7 @@ use crate::error::{DataplaneError, netlink_error};
 use crate::firewall::transaction;
 use crate::foreign::accept_rules::Accepted;
 use crate::foreign::{
-    cni_chains, conntrack_usage, docker, forward_chains, iptables_legacy, policy_routing,
-    weft_tables,
+    cni_chains, docker, forward_chains, iptables_legacy, policy_routing, weft_tables,
 };
 use crate::repair_conflicts::{Repair, as_repair};
 use crate::rp_filter_check;
@@ -89,9 +88,6 @@ impl Driver {
         self.check_other_cni_rules();
         self.reconcile_other_tables();
         self.reconcile_policy_routing();
-        self.diagnostics
-            .conditions
-            .insert("tracked", conntrack_usage::condition().into_iter().collect());
         let conflict = self.diagnostics.conflicts.condition(Instant::now());
         self.diagnostics.conditions.insert("fight", conflict.into_iter().collect());
         let flush = self.diagnostics.last_flush.condition(Instant::now());

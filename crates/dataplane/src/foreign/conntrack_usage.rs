@@ -14,7 +14,7 @@ const WARN_THRESHOLD_PERCENT: u64 = 95;
 
 /// Returns a health condition if the conntrack table is nearly full in the calling thread's network
 /// namespace.
-pub(crate) fn condition() -> Option<Condition> {
+pub fn condition() -> Option<Condition> {
     let found = sysctl::read([COUNT_SYSCTL, MAX_SYSCTL].map(str::to_owned));
     let number = |path| found.get(path)?.parse().ok();
     usage_condition(number(COUNT_SYSCTL)?, number(MAX_SYSCTL)?)
