@@ -115,7 +115,10 @@ impl<'a> Decoder<'a> {
             }
             Expression::XtTarget { name } => self.rule.add_xt_target(&name),
             Expression::Other { name } => match name.as_str() {
-                "log" | "notrack" => self.rule.statements.push(name),
+                "log" | "notrack" => {
+                    self.rule.may_untrack |= name == "notrack";
+                    self.rule.statements.push(name);
+                }
                 "reject" => self.end_with(Verdict::Reject),
                 "queue" => self.end_with(Verdict::Queue),
                 "masq" => self.end_with(Verdict::Masquerade),

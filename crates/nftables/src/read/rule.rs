@@ -18,6 +18,8 @@ pub struct ParsedRule {
     pub matches: Vec<Match>,
     /// The actions after which the packet continues, such as `log`, for display.
     pub statements: Vec<String>,
+    /// Whether a statement exempts the packet from conntrack, or may do so, as iptables' `CT` target.
+    pub may_untrack: bool,
     /// What happens to a matching packet, unless it continues with the next rule.
     pub verdict: Option<Verdict>,
     /// The comments from the rule's user data and from its `comment` matches.

@@ -24,6 +24,7 @@ impl ParsedRule {
             "SNAT" => Verdict::Snat,
             "DNAT" => Verdict::Dnat,
             _ => {
+                self.may_untrack |= ["CT", "NOTRACK"].contains(&name);
                 self.statements.push(format!("xt target {name:?}"));
                 return;
             }
