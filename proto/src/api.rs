@@ -60,6 +60,9 @@ pub struct AttachRequest {
     /// Takes the addresses from a named network, instead of the default pod network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_network: Option<NetworkRequest>,
+    /// The pod's DNS configuration, if the runtime has passed one that has the cluster's search list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resolver: Option<canary::Resolver>,
 }
 
 /// One host port (CNI capability `portMappings`).

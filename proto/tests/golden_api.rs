@@ -43,6 +43,7 @@ fn plugin_requests_and_responses_are_frozen() {
             wait_ms: Some(5),
             network: Some("weft".into()),
             named_network: None,
+            resolver: None,
         },
         r#"{"container_id":"c1","ifname":"eth0","netns":"/var/run/netns/x","args":{"K8S_POD_NAME":"p"},"port_mappings":[{"hostPort":8080,"containerPort":80,"protocol":"tcp","hostIP":"192.0.2.1"}],"wait_ms":5,"network":"weft"}"#,
     );

@@ -190,6 +190,7 @@ fn move_ports(container: &Container, env: &Env, agent: &Agent) -> Result<(), Cni
         wait_ms: None,
         network: lease.network,
         named_network: Some(NetworkRequest { name, mac, names, ..NetworkRequest::default() }),
+        resolver: None,
     })?;
     Ok(())
 }

@@ -78,6 +78,7 @@ pub(crate) fn attach(
         wait_ms: None,
         network: Some(conf.name.clone()),
         named_network: membership.map(|membership| membership.request.clone()),
+        resolver: conf.resolver.clone(),
     };
     let attachment = agent.attach(request)?;
     let prepared = early.finish();

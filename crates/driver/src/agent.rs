@@ -57,6 +57,7 @@ impl Agent {
             wait_ms: u64::try_from(wait.as_millis()).ok(),
             network: Some(DOCKER_LEASE_NETWORK.to_owned()),
             named_network: Some(network),
+            resolver: None,
         };
         let timeout = wait + LOCAL_TIMEOUT;
         decode(&self.send(Route::Attach.into(), Some(&request), timeout).await?)

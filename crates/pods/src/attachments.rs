@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
+use tokio::sync::watch;
 use weft_api::backend::AttachmentBackend;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::{BackendError, IpamService, LeaseMetadata};
@@ -14,6 +15,7 @@ use weft_dataplane::DataplaneHandle;
 use weft_dataplane::desired::source;
 use weft_health::Conditions;
 use weft_policy::engine::EngineHandle;
+use weft_proto::api::canary::Resolver;
 use weft_proto::api::{AttachRequest, Attachment, GcReply, GcRequest, LeaseInfo, PortMapping};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
@@ -25,6 +27,17 @@ use crate::network_addresses::{AddressSource, add_identity, plan_addresses};
 use crate::networks::{Networks, not_used_error};
 use crate::publisher::IntentPublisher;
 use crate::{policy, sweep};
+
+/// The DNS configuration that the runtime has given to a pod.
+#[derive(Debug, Clone)]
+pub struct PodResolver {
+    /// The pod's namespace and name.
+    pub pod: (String, String),
+    /// The pod's UID, if the runtime has passed it.
+    pub uid: Option<String>,
+    /// The server and the cluster domain.
+    pub resolver: Resolver,
+}
 
 /// Serves the CNI plugin.
 pub(crate) struct Attachments {
@@ -41,6 +54,7 @@ pub(crate) struct Attachments {
     /// `None` outside Kubernetes.
     pub(crate) fixed_addresses: Option<Arc<FixedAddresses>>,
     pub(crate) fence: Arc<Fence>,
+    pub(crate) last_resolver: watch::Sender<Option<PodResolver>>,
 }
 
 impl Attachments {
@@ -101,6 +115,12 @@ impl Attachments {
         policy::admit(self.policy.as_ref(), key, deadline).await?;
         self.check_still_owned(&guard.allocated)?;
         guard.allocated.clear();
+        if let Some(resolver) = request.resolver
+            && let Some((namespace, name)) = metadata.pod.as_ref().and_then(|it| it.split_once('/'))
+        {
+            let pod = (namespace.to_owned(), name.to_owned());
+            self.last_resolver.send_replace(Some(PodResolver { pod, uid: metadata.uid, resolver }));
+        }
         let first = addresses.first().copied().ok_or_else(|| {
             BackendError::NotReady("the cluster's ranges are not known yet".to_owned())
         })?;

@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn an_administrators_additions_are_preserved() {
         let limits = json!({"type": "bandwidth", "capabilities": {"bandwidth": true}});
-        let own = json!({"type": "weft", "capabilities": {"portMappings": true}});
+        let own = json!({"type": "weft", "capabilities": {"portMappings": true, "dns": true}});
         for (disabled, stays) in [(json!(true), true), (json!("True"), true), (json!(1), false)] {
             let mut there = with_plugin(released(), limits.clone());
             there["disableCheck"] = disabled;
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!((&merged["cniVersion"], merged.get("cniVersions")), (&json!("0.4.0"), None));
         assert_eq!(
             merged["plugins"],
-            json!([{"type": "weft", "capabilities": {"portMappings": true}}])
+            json!([{"type": "weft", "capabilities": {"portMappings": true, "dns": true}}])
         );
         let mut alone = released();
         alone["loadOnlyInlinedPlugins"] = json!(true);

@@ -27,4 +27,5 @@ pub mod sweep;
 mod weave_ipam;
 mod wiring;
 
+pub use attachments::PodResolver;
 pub use wiring::{Pods, PodsInputs};

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use tokio::sync::watch;
 use weft_api::Token;
 use weft_api::backend::{AddressBackend, AttachmentBackend};
 use weft_cluster::consensus::ConsensusHandle;
@@ -23,7 +24,7 @@ use weft_policy::engine::EngineHandle;
 use weft_policy::feed::Feed;
 use weft_proto::attachment::AttachmentKey;
 
-use crate::attachments::Attachments;
+use crate::attachments::{Attachments, PodResolver};
 use crate::claims::AddressClaims;
 use crate::fixed_addresses::{Fence, FixedAddresses, NodeCheck};
 use crate::leave::Leave;
@@ -87,6 +88,8 @@ pub struct Pods {
     pub attachments: Arc<dyn AttachmentBackend>,
     /// Serves Weave Net's IPAM API.
     pub weave_ipam: Arc<dyn AddressBackend>,
+    /// The DNS configuration of the newest pod that has the cluster's search list.
+    pub last_resolver: watch::Receiver<Option<PodResolver>>,
 }
 
 impl Pods {
@@ -211,7 +214,9 @@ impl Pods {
             tasks.add(fixed.run(consensus.clone(), conditions.clone()));
         }
 
+        let (resolver_sender, last_resolver) = watch::channel(None);
         let attachments = Arc::new(Attachments {
+            last_resolver: resolver_sender,
             fixed_addresses,
             fence,
             claims: claims.clone(),
@@ -234,6 +239,7 @@ impl Pods {
             sweeper,
             attachments,
             weave_ipam,
+            last_resolver,
         }
     }
 }

@@ -67,6 +67,15 @@ pub mod between_nodes {
     }
 }
 
+/// Where pods resolve the names of Services.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resolver {
+    /// The first `nameserver`, which is the kubelet's `clusterDNS`.
+    pub server: IpAddr,
+    /// The cluster domain, without a final dot.
+    pub domain: String,
+}
+
 /// A path that the connections of pods take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

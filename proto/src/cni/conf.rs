@@ -10,6 +10,7 @@ use super::json::{boolean, decode_error, get, list, number, object, parse_field,
 use super::named_network::{NETWORK_KEY, NetworkConf};
 use super::version::SpecVersion;
 use crate::api::PortMapping;
+use crate::api::canary::Resolver;
 use crate::attachment::AttachmentKey;
 use crate::names::{POD_GATEWAY4, POD_GATEWAY6};
 
@@ -30,6 +31,8 @@ pub struct Conf {
     pub dns: Option<Value>,
     /// `runtimeConfig.portMappings`.
     pub port_mappings: Vec<PortMapping>,
+    /// `runtimeConfig.dns`, if it has the search list of a Kubernetes cluster.
+    pub resolver: Option<Resolver>,
     /// `runtimeConfig.bandwidth`, or `bandwidth`.
     pub bandwidth: Bandwidth,
     /// `agentAddr`.
@@ -139,6 +142,7 @@ impl Conf {
                 Some(map) => port_mappings(list(map, "portMappings", "runtimeConfig.")?)?,
                 None => Vec::new(),
             },
+            resolver: runtime.and_then(parse_resolver),
             bandwidth,
             agent_addr: non_empty("agentAddr")?,
             run_dir: non_empty("runDir")?,
@@ -256,6 +260,18 @@ impl Bandwidth {
     }
 }
 
+/// Reads `runtimeConfig.dns`. The kubelet starts the search list with `NAMESPACE.svc.DOMAIN`, `svc.DOMAIN` and
+/// `DOMAIN`. Any other value is ignored instead of rejected, because only the canary uses it.
+fn parse_resolver(runtime: &Map<String, Value>) -> Option<Resolver> {
+    let dns = get(runtime, "dns")?.as_object()?;
+    let item = |key, index: usize| get(dns, key)?.get(index)?.as_str();
+    let domain = item("searches", 2)?;
+    (item("searches", 1)?.strip_prefix("svc.")? == domain).then_some(Resolver {
+        server: item("servers", 0)?.parse().ok()?,
+        domain: domain.trim_end_matches('.').to_owned(),
+    })
+}
+
 /// Parses the runtime's list of host ports.
 pub fn port_mappings(items: &[Value]) -> Result<Vec<PortMapping>, CniError> {
     let mut mappings = Vec::new();
@@ -366,6 +382,30 @@ mod tests {
             conf.port_mappings.iter().map(|port| (port.host_port, port.container_port)).collect();
         assert_eq!(ports, [(8088, 8080)]);
         assert_eq!((conf.bandwidth.ingress_rate, conf.bandwidth.egress_rate), (8000, 0));
+    }
+
+    #[test]
+    fn only_the_search_list_of_a_cluster_names_its_resolver() {
+        let parse = |servers: Value, searches: Value| {
+            let dns = json!({"Servers": servers, "Searches": searches, "Options": ["ndots:5"]});
+            conf(json!({"runtimeConfig": {"dns": dns}})).unwrap().resolver
+        };
+        let servers = || json!(["10.96.0.10", "10.96.0.11"]);
+        let expected = Resolver { server: [10, 96, 0, 10].into(), domain: "k8s.test".into() };
+        for searches in [
+            json!(["shop.svc.k8s.test", "svc.k8s.test", "k8s.test", "corp.test"]),
+            json!(["shop.svc.k8s.test.", "svc.k8s.test.", "k8s.test."]),
+        ] {
+            assert_eq!(parse(servers(), searches.clone()), Some(expected.clone()));
+            for invalid in [json!(null), json!([]), json!(["fe80::1%eth0"]), json!(53)] {
+                assert_eq!(parse(invalid, searches.clone()), None);
+            }
+        }
+        for searches in
+            [json!(null), json!(["."]), json!(["a.test", "b.test", "c.test"]), json!({})]
+        {
+            assert_eq!(parse(servers(), searches), None);
+        }
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub const OLDEST_VERSION: &str = "0.4.0";
 pub fn conflist(options: &ConflistOptions) -> String {
     let mut plugin = json!({
         "type": "weft",
-        "capabilities": { "portMappings": true, "bandwidth": true },
+        "capabilities": { "portMappings": true, "bandwidth": true, "dns": true },
     });
     if options.agent_addr != names::HTTP_ADDR {
         plugin["agentAddr"] = json!(options.agent_addr);
@@ -76,7 +76,7 @@ mod tests {
             json!({
                 "cniVersion": "0.4.0", "cniVersions": ["0.4.0", "1.0.0", "1.1.0"],
                 "name": "weft", "disableGC": true,
-                "plugins": [{"type": "weft", "capabilities": {"portMappings": true, "bandwidth": true}}],
+                "plugins": [{"type": "weft", "capabilities": {"portMappings": true, "bandwidth": true, "dns": true}}],
             })
         );
     }
