@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hyper_util::client::legacy;
 use hyper_util::rt::TokioExecutor;
+use tower::ServiceExt;
 
 use super::access::{Access, AccessError, TokenFile};
 use super::fallback::{Connectivity, Connector, Sender};
@@ -133,7 +134,11 @@ pub(crate) fn build_client(
     access: Access,
     connectivity: &Connectivity,
 ) -> Result<kube::Client, AccessError> {
-    let tls = access.tls(Connector::new(connectivity.clone()))?;
+    let domain = connectivity.domain.clone();
+    let tls = access.tls(Connector::new(connectivity.clone()))?.map_response(move |stream| {
+        domain.record(&stream);
+        stream
+    });
     let mut connector = hyper_timeout::TimeoutConnector::new(tls);
     connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
     connector.set_write_timeout(Some(WRITE_TIMEOUT));

@@ -27,6 +27,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tower::{BoxError, Service};
 
+use super::cluster_domain::CertifiedDomain;
 use super::error::{FallbackHandshakeFailed, NoConnection};
 use super::json_filter::JsonFilter;
 use super::outage::{OutageEndSignal, Outages};
@@ -164,6 +165,7 @@ pub(crate) struct Connectivity {
     configured_failure: Arc<Mutex<Option<String>>>,
     outages: Arc<Outages>,
     resolver: DnsResolver,
+    pub(crate) domain: CertifiedDomain,
 }
 
 impl Connectivity {
@@ -176,6 +178,7 @@ impl Connectivity {
             configured_failure: Arc::default(),
             outages: Arc::default(),
             resolver: DnsResolver::default(),
+            domain: CertifiedDomain::default(),
         }
     }
 

@@ -14,6 +14,7 @@
 mod access;
 pub mod bootstrap;
 pub mod cache;
+mod cluster_domain;
 mod connect;
 pub mod contacts;
 pub mod departed;

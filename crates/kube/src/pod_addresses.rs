@@ -1,5 +1,5 @@
-//! Reads which addresses pods request and have. Both reads bypass the API server's cache, because
-//! an outdated answer could give one address to two pods.
+//! Reads which addresses pods request and have, and their DNS policy. The reads bypass the API
+//! server's cache, because an outdated answer could give one address to two pods.
 
 use std::net::IpAddr;
 
@@ -72,15 +72,30 @@ impl Kube {
         namespace: &str,
         name: &str,
     ) -> Result<Option<PodAddresses>, KubeError> {
-        let get = async {
-            let request = Request::new(pods_path(namespace)).get(name, &GetParams::default());
-            self.client().request::<Value>(request.map_err(kube::Error::BuildRequest)?).await
-        };
-        match self.request(GET, get).await {
+        match self.request(GET, self.get_pod(namespace, name)).await {
             Ok(pod) => Ok(Some(PodAddresses::from_json(&pod))),
             Err(KubeError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns true if the kubelet has chosen this pod's DNS server and search list. A failure raises no condition.
+    pub async fn uses_cluster_dns(
+        &self,
+        namespace: &str,
+        name: &str,
+        uid: Option<&str>,
+    ) -> Result<bool, KubeError> {
+        let pod = self.try_request_optional(GET, self.get_pod(namespace, name)).await?;
+        let policy = pod["spec"]["dnsPolicy"].as_str().unwrap_or("ClusterFirst");
+        Ok(policy.starts_with("ClusterFirst")
+            && pod["spec"]["dnsConfig"]["searches"].is_null()
+            && uid.is_none_or(|uid| uid == PodAddresses::from_json(&pod).uid))
+    }
+
+    async fn get_pod(&self, namespace: &str, name: &str) -> Result<Value, kube::Error> {
+        let request = Request::new(pods_path(namespace)).get(name, &GetParams::default());
+        self.client().request(request.map_err(kube::Error::BuildRequest)?).await
     }
 
     /// Returns all pods of a namespace.
