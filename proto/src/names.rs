@@ -11,14 +11,14 @@ pub const MESH_PORT: u16 = 6783;
 /// UDP port of VXLAN. Same number as Weave Net's fast datapath port.
 pub const VXLAN_PORT: u16 = 6784;
 /// UDP port that echoes overlay probes. It is bound only to the node's own overlay address. The canary
-/// answers TCP and UDP on the same port of its address.
+/// answers TCP and UDP on the same port of its address, and its listeners on the host have this TCP port.
 pub const PROBE_PORT: u16 = 6785;
 /// Source ports of the canary's first attempts. Their leading bits differ from those of Linux's default
 /// ephemeral ports, which makes them cheap to match.
 pub const CANARY_PORTS: RangeInclusive<u16> = 62_000..=63_499;
 /// Source ports of the canary's retries.
 pub const CANARY_RETRY_PORTS: RangeInclusive<u16> = 63_500..=64_999;
-/// All ports that the canary uses. Its short-lived listeners have one of them too.
+/// All source ports that the canary uses.
 pub const ALL_CANARY_PORTS: RangeInclusive<u16> = *CANARY_PORTS.start()..=*CANARY_RETRY_PORTS.end();
 /// The TCP discard port. Nodes and pods rarely listen on it, so their kernel replies with a reset.
 pub const CLOSED_PORT: u16 = 9;

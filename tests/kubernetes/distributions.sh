@@ -43,7 +43,7 @@ imitate_talos() {
 table inet talos {
     chain allowed {
         ip saddr $ADDRESSES/24 udp dport 6783-6784 accept
-        ip saddr ${CLUSTER_CIDRS%,*} tcp dport 62000-64999 accept
+        ip saddr ${CLUSTER_CIDRS%,*} tcp dport 6785 accept
         tcp dport { 6443, 10250 } accept
         tcp dport { 8088-8090, 30000-32767 } accept
     }

@@ -141,8 +141,8 @@ pub(crate) async fn wire(
     let pods = wiring.start_pods(components.feed, &token, donations.clone());
     let multicast = wiring.start_multicast()?;
     let overlay = wiring.start_overlay(components.address_tracker, &pods, multicast.clone());
-    let optional = wiring.start_service_features(&overlay, multicast)?;
-    let reporter = wiring.start_status(&pods, &overlay, optional.list());
+    let optional = wiring.start_service_features(&pods, &overlay, multicast)?;
+    let reporter = wiring.start_status(&pods, &overlay, &optional);
     let status: Arc<dyn StatusBackend> = reporter.clone();
 
     wiring.guard_identity(&ledger, &journal_contents);

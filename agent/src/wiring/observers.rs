@@ -13,7 +13,6 @@ use super::Wiring;
 use super::optional::OptionalFeatures;
 use crate::components::serve_peer_queries;
 use crate::condition_log;
-use crate::features::Features;
 use crate::readiness::ReadinessSources;
 use crate::rollout::RolloutGate;
 use crate::status::StatusReporter;
@@ -23,8 +22,9 @@ impl Wiring {
         &mut self,
         pods: &Pods,
         overlay: &Overlay,
-        features: Features,
+        optional: &OptionalFeatures,
     ) -> Arc<StatusReporter> {
+        let features = optional.list();
         let readiness = ReadinessSources {
             config: self.config.clone(),
             me: self.me,
@@ -54,6 +54,7 @@ impl Wiring {
             probes: overlay.probes.clone(),
             monitor: overlay.monitor.clone(),
             policy: pods.policy.clone(),
+            canary: optional.canary.clone(),
             features,
             readiness,
             rollout: RolloutGate::open(self.config.clone(), self.kube(), self.consensus.clone()),

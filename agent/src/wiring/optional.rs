@@ -14,6 +14,7 @@ use weft_mesh::net::PeerNet;
 use weft_multicast::{Multicast, MulticastInputs};
 use weft_names::{Names, NamesInputs};
 use weft_overlay::{Overlay, liveness};
+use weft_pods::Pods;
 use weft_policy::engine::EngineHandle;
 use weft_proto::api::Reason;
 use weft_services::{ServiceProxy, ServiceProxyInputs, must_serve};
@@ -73,7 +74,12 @@ impl Wiring {
         Names::start(inputs, &mut self.tasks)
     }
 
-    fn start_canary(&mut self, overlay: &Overlay, virtual_ips: VirtualIpProbes) -> Arc<Canary> {
+    fn start_canary(
+        &mut self,
+        pods: &Pods,
+        overlay: &Overlay,
+        virtual_ips: VirtualIpProbes,
+    ) -> Arc<Canary> {
         let inputs = CanaryInputs {
             config: self.config.clone(),
             mesh: self.mesh.clone(),
@@ -83,6 +89,7 @@ impl Wiring {
             monitor: overlay.monitor.clone(),
             kube: self.kube(),
             policy: self.policy.clone(),
+            last_resolver: pods.last_resolver.clone(),
             virtual_ips,
             is_migrating: self.previous_cni.is_some(),
         };
@@ -106,6 +113,7 @@ impl Wiring {
     /// Starts the service proxy and the load balancer, and the watches that they share.
     pub(super) fn start_service_features(
         &mut self,
+        pods: &Pods,
         overlay: &Overlay,
         multicast: Option<Multicast>,
     ) -> Result<OptionalFeatures> {
@@ -179,7 +187,7 @@ impl Wiring {
             balancer,
             multicast,
             names: self.start_names(),
-            canary: self.start_canary(overlay, probes),
+            canary: self.start_canary(pods, overlay, probes),
             driver,
         })
     }

@@ -54,11 +54,11 @@ const CANARY_MARKS = /** @type {const} */ ({
 function canaryTable({ idle_reason, results, more_results = [] }) {
   if (idle_reason) return mutedText(`Not measuring: ${idle_reason}.`);
   const all = [...results, ...more_results];
-  const rows = all.map(({ path, peer, family, protocol, state, location }) => [
+  const rows = all.map(({ path, peer, family, protocol, state, closed, location }) => [
     peer ? `${path} ${peer}` : path,
     `${protocol.toUpperCase()} over IP${family}`,
     [
-      mark(CANARY_MARKS[state], state),
+      mark(CANARY_MARKS[state], closed ? "closed" : state),
       location && h("small", {}, location.message),
     ],
   ]);

@@ -89,6 +89,7 @@ export interface PolicyDirection {
 }
 
 export interface CanaryResult {
+  closed?: boolean;
   path: string;
   peer?: string;
   family: string;

@@ -24,7 +24,7 @@ pub struct Answer {
 
 impl Answer {
     /// Parses a DNS message. Ignores all records that the question does not lead to.
-    pub(crate) fn parse(bytes: &[u8]) -> Vec<Self> {
+    pub fn parse(bytes: &[u8]) -> Vec<Self> {
         let Ok(Message { metadata, queries, mut answers, additionals, .. }) =
             Message::from_vec(bytes)
         else {

@@ -18,7 +18,7 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_nftables::batch::ignore_enoent;
 use weft_nftables::read::{Criterion, End, ParsedRule, Scope, for_each_rule};
-use weft_proto::names::ALL_CANARY_PORTS;
+use weft_proto::names::PROBE_PORT;
 use weft_proto::{Family, ports};
 
 /// The state column in `/proc/net` of a listening TCP socket, and of an unconnected UDP socket.
@@ -49,10 +49,10 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Returns true for a TCP socket like those that the canary opens for a few seconds in each round.
+    /// Returns true for a TCP socket like those on which the canary accepts its probes.
     fn is_canary_listener(&self) -> bool {
         let Self { address, uid, .. } = self;
-        *uid == 0 && !address.ip().is_unspecified() && ALL_CANARY_PORTS.contains(&address.port())
+        *uid == 0 && !address.ip().is_unspecified() && address.port() == PROBE_PORT
     }
 }
 

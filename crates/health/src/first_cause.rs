@@ -9,27 +9,30 @@ pub(crate) fn refer_to_first_cause(all: &mut [Condition], is_isolated: bool) {
         condition.reason == Reason::PodPathFailing
             && condition.about.iter().any(|subject| subject == path.as_str())
     };
-    if let Some(hint) =
-        all.iter().find(|it| is_failing(it, PodPath::Offload)).map(|it| it.hint.clone())
+    if let Some(cause) = all.iter().find(|it| it.reason == Reason::ConntrackFull).map(describe_fix)
     {
-        // Offload cannot explain that only large probes are lost, because a probe is a single packet.
-        let may_follow =
-            |it: &&mut Condition| it.reason == Reason::DataPath && !it.hint.contains("MTU");
-        for condition in all.iter_mut().filter(may_follow) {
-            condition.hint.clone_from(&hint);
-        }
+        set_hints(all, &[Reason::PodPathFailing], &cause);
+    }
+    if let Some(cause) = all.iter().find(|it| is_failing(it, PodPath::Dns)).map(describe_fix) {
+        set_hints(all, &[Reason::PolicyDnsFailed], &cause);
     }
     let explains_isolation =
         |it: &&Condition| it.reason == Reason::NoUnderlay || is_failing(it, PodPath::ToNode);
     let Some(cause) = all.iter().find(explains_isolation).filter(|_| is_isolated) else { return };
     let hint = format!(
-        "this node is the one that is cut off, so keep the other nodes. First fix `{}`: {}",
-        cause.reason, cause.hint
+        "this node is the one that is cut off, so keep the other nodes; {}",
+        describe_fix(cause)
     );
-    for condition in
-        all.iter_mut().filter(|it| [Reason::NoQuorum, Reason::PeerDead].contains(&it.reason))
-    {
-        condition.hint.clone_from(&hint);
+    set_hints(all, &[Reason::NoQuorum, Reason::PeerDead], &hint);
+}
+
+fn describe_fix(cause: &Condition) -> String {
+    format!("first fix `{}`: {}", cause.reason, cause.hint)
+}
+
+fn set_hints(all: &mut [Condition], effects: &[Reason], hint: &str) {
+    for condition in all.iter_mut().filter(|it| effects.contains(&it.reason)) {
+        hint.clone_into(&mut condition.hint);
     }
 }
 
@@ -61,8 +64,19 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_nic_explains_the_tunnel() {
-        assert_eq!(hint_of(Reason::DataPath, PodPath::Offload, false), "cause");
-        assert_eq!(hint_of(Reason::DataPath, PodPath::Egress, false), "effect");
+    fn a_dns_outage_explains_why_policy_sees_no_answers() {
+        assert_eq!(
+            hint_of(Reason::PolicyDnsFailed, PodPath::Dns, false),
+            "first fix `PodPathFailing`: cause"
+        );
+        assert_eq!(hint_of(Reason::PolicyDnsFailed, PodPath::Egress, false), "effect");
+    }
+
+    #[test]
+    fn a_full_conntrack_table_explains_the_failing_paths() {
+        let mut all = [Reason::PodPathFailing, Reason::ConntrackFull]
+            .map(|reason| Condition::new(Health::Degraded, reason, "", "cause"));
+        refer_to_first_cause(&mut all, false);
+        assert_eq!(all[0].hint, "first fix `ConntrackFull`: cause");
     }
 }

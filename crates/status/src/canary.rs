@@ -7,16 +7,19 @@ use weft_proto::api::canary::{Attempts, CanaryCheck, CanaryResult, CanaryStatus,
 
 use crate::metrics_writer::{MetricsWriter, flag};
 
-/// Lists the checks that are in `state`. A path's description stands for all of its checks, unless some
-/// follow it in parentheses.
+/// The fewest connections from which a loss ratio other than 0 or 1 is exported.
+const MIN_LOSS_RATIO_SAMPLE: u32 = 16;
+
+/// Lists the selected checks. A path's description stands for all of its checks, unless some follow it in
+/// parentheses.
 pub fn list_checks(
     results: &[CanaryResult],
-    state: CheckState,
+    is_selected: impl Fn(&CanaryResult) -> bool,
     describe: fn(&CanaryCheck) -> String,
 ) -> Vec<String> {
     let paths = results.chunk_by(|a, b| describe(&a.check) == describe(&b.check));
     let describe_path = |path: &[CanaryResult]| {
-        let selected = path.iter().filter(|result| result.state == state);
+        let selected = path.iter().filter(|result| is_selected(result));
         let labels = Vec::from_iter(selected.map(|result| result.check.labels()[1..].join("/")));
         let name = describe(&path.first()?.check);
         match labels.len() {
@@ -37,16 +40,18 @@ pub fn summary_lines(status: &CanaryStatus) -> Vec<String> {
         Some(peer) => format!("{} {}", check.path.as_str(), sanitize(peer)),
         None => check.path.as_str().to_owned(),
     };
-    let line = |(state, label)| {
-        let checks = list_checks(&status.results, state, name);
+    let line = |(state, closed, label)| {
+        let checks =
+            list_checks(&status.results, |it| (it.state, it.closed) == (state, closed), name);
         (!checks.is_empty()).then(|| format!("{label}: {}", checks.join(", ")))
     };
     let states = [
-        (CheckState::Failing, "FAILING"),
-        (CheckState::Lossy, "LOSSY"),
-        (CheckState::Retrying, "retrying"),
-        (CheckState::Verified, "verified"),
-        (CheckState::Untested, "not tested"),
+        (CheckState::Failing, false, "FAILING"),
+        (CheckState::Lossy, false, "LOSSY"),
+        (CheckState::Retrying, false, "retrying"),
+        (CheckState::Verified, false, "verified"),
+        (CheckState::Untested, true, "closed"),
+        (CheckState::Untested, false, "not tested"),
     ];
     states.into_iter().filter_map(line).collect()
 }
@@ -61,7 +66,8 @@ pub(crate) fn write_metrics(out: &mut MetricsWriter, status: &CanaryStatus) {
     );
     let loss = |result: &CanaryResult| {
         let Attempts { sent, lost, .. } = result.attempts?;
-        Some(f64::from(lost) / f64::from(sent.max(1)))
+        let is_supported = sent >= MIN_LOSS_RATIO_SAMPLE || [0, sent].contains(&lost);
+        is_supported.then(|| f64::from(lost) / f64::from(sent.max(1)))
     };
     write_gauge(
         out,

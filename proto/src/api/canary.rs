@@ -94,7 +94,7 @@ pub enum PodPath {
     Offload,
     /// To the ClusterIP of the API server.
     Service,
-    /// To the cluster's DNS Service, or to the node-local DNS cache.
+    /// To the DNS server that pods use.
     Dns,
     /// Through SNAT, to the underlay address of another node.
     Egress,
@@ -219,7 +219,8 @@ impl fmt::Display for CanaryCheck {
 pub enum CheckState {
     /// The last connection was answered.
     Verified,
-    /// There was no answer, but the target does not answer the host either.
+    /// There was no answer, but the target does not answer the host either, or the path is
+    /// [closed](CanaryResult::closed).
     Untested,
     /// There was no answer, and the canary is trying again.
     Retrying,
@@ -243,6 +244,10 @@ pub struct CanaryResult {
     /// The recent first attempts, on the paths where they are counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempts: Option<Attempts>,
+    /// Whether the probes are lost on a path that the cluster may not need, because it has never worked. This is
+    /// no state of its own, because 0.3.0 rejects a state that it does not know.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub closed: bool,
 }
 
 /// The first packets of a check's recent connections.

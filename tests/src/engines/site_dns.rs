@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use hickory_proto::op::{Message, OpCode, ResponseCode};
 use hickory_proto::rr::{RData, Record};
 use weft_lab::netns::Netns;
@@ -32,6 +32,7 @@ struct Zone {
     records: Mutex<Vec<(String, IpAddr)>>,
     queries: Mutex<Vec<String>>,
     is_failing: AtomicBool,
+    ignores_unknown_names: AtomicBool,
     stopped: AtomicBool,
 }
 
@@ -70,6 +71,16 @@ impl SiteDns {
     /// Sets whether the server answers all queries with SERVFAIL.
     pub fn set_failing(&self, is_failing: bool) {
         self.zone.is_failing.store(is_failing, Ordering::Relaxed);
+    }
+
+    /// Makes the server ignore queries for the names that it lacks, as if its upstream resolver were dead.
+    pub fn ignore_unknown_names(&self) {
+        self.zone.ignores_unknown_names.store(true, Ordering::Relaxed);
+    }
+
+    /// Removes all records.
+    pub fn clear(&self) {
+        lock(&self.zone.records).clear();
     }
 
     /// Returns the names of all queries so far, in lowercase and without the final dot.
@@ -141,6 +152,8 @@ impl Zone {
             response.metadata.response_code = ResponseCode::ServFail;
         }
         lock(&self.queries).push(name);
+        let is_unknown = response.metadata.response_code == ResponseCode::NXDomain;
+        ensure!(!(is_unknown && self.ignores_unknown_names.load(Ordering::Relaxed)), "no upstream");
         Ok(response.to_vec()?)
     }
 }

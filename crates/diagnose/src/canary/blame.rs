@@ -1,21 +1,23 @@
 //! Finds the cause of a round's failures: with a trace, or from what the lost flows have in common.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::time::Instant;
 
+use weft_overlay::connect;
 use weft_proto::Family;
 use weft_proto::api::canary::{CanaryResult, LossLocation, PodPath, Transport};
 use weft_proto::names::CANARY_RETRY_PORTS;
 
 use super::causes;
+use super::dns_causes::FailedLookup;
 use super::endpoint::Wiring;
 use super::explain::{Evidence, Finding};
-use super::loss::{Flow, LossWindow, Pattern};
+use super::loss::{LossWindow, Pattern};
 use super::packet::{Method, Probe};
 use super::plan::PlannedCheck;
+use super::prober::CONTROL_TIMEOUT;
 use super::round::Rounds;
-use super::verdicts::{Sample, Verdicts};
+use super::sample::{Need, Outcome, Sample};
+use super::verdicts::Verdicts;
 use crate::kernel::routing::Routing;
 
 impl Rounds {
@@ -50,31 +52,36 @@ impl Rounds {
         };
         let subject = format!("A {packet} from {from} to {to} gets no answer: ");
         finding.location.message.insert_str(0, &subject);
-        if let Some(location) =
-            self.explain_beyond_trace(first, &finding, &sample.measurement.flows)
-        {
-            finding.location = location;
-        }
+        let finding = self.explain_beyond_trace(first, &finding, sample).await.unwrap_or(finding);
         verdicts.record_trace(&due, finding, Instant::now());
     }
 
     /// Names the DNS server or the NIC, if the trace has found no fault on the nodes.
-    fn explain_beyond_trace(
+    async fn explain_beyond_trace(
         &self,
         planned: &PlannedCheck,
         finding: &Finding,
-        flows: &[Flow],
-    ) -> Option<LossLocation> {
-        let PlannedCheck { check, probe, .. } = planned;
+        sample: &Sample,
+    ) -> Option<Finding> {
+        let (PlannedCheck { check, probe, .. }, flows) = (planned, &sample.measurement.flows);
         match check.path {
             PodPath::Dns if finding.evidence == Evidence::Forwarded => {
-                let endpoints = flows.iter().filter_map(|flow| flow.translation.endpoint).collect();
-                self.blame_dns_server(check.family, &endpoints)
+                let lookup = self.describe_lookup()?;
+                if lookup.is_cache() {
+                    let control = connect::try_tcp(&[], probe.to, CONTROL_TIMEOUT).await;
+                    return Some(
+                        lookup.explain_silent_cache(matches!(control, connect::Outcome::Open(_))),
+                    );
+                }
+                lookup.explain_silent_pods(
+                    &flows.iter().filter_map(|flow| flow.translation.endpoint).collect(),
+                )
             }
-            // conntrack takes a packet with a wrong checksum for invalid, and many firewalls drop those.
+            // The check is required only if its control has passed.
             PodPath::Offload
-                if finding.evidence != Evidence::Rule
-                    || finding.location.message.contains("invalid") =>
+                if sample.need == Need::Required
+                    && sample.measurement.outcome == Outcome::Lost
+                    && (finding.evidence <= Evidence::Forwarded || finding.suspects_checksum) =>
             {
                 let (node, peer) = (&self.prober.config.node_name, check.peer.as_deref()?);
                 let uplink = self.find_uplink(planned).unwrap_or_else(|| "UPLINK".to_owned());
@@ -93,14 +100,14 @@ impl Rounds {
         Some(Routing::open().ok()?.lookup(any_source, None, address).ok()?.device)
     }
 
-    fn blame_dns_server(
-        &self,
-        family: Family,
-        endpoints: &BTreeSet<SocketAddr>,
-    ) -> Option<LossLocation> {
-        let target = self.dns.target(family)?;
-        let frontend = self.dns.frontend(target.cluster_ip)?;
-        causes::silent_dns_server(&self.prober.config.node_name, &target, &frontend, endpoints)
+    pub(super) fn describe_lookup(&self) -> Option<FailedLookup> {
+        let dns = self.dns.as_ref()?;
+        Some(FailedLookup {
+            node: self.prober.config.node_name.clone(),
+            target: dns.target()?,
+            frontend: dns.frontend(),
+            has_read_services: dns.has_read_services(),
+        })
     }
 
     pub(super) fn explain_partial_loss(
@@ -111,7 +118,7 @@ impl Rounds {
         let pattern = window?.find_pattern();
         let dns_cause = match (&pattern, result.check.path) {
             (Pattern::Endpoints(endpoints), PodPath::Dns) => {
-                self.blame_dns_server(result.check.family, endpoints)
+                self.describe_lookup().and_then(|lookup| lookup.explain_silent_pods(endpoints))
             }
             _ => None,
         };
@@ -119,7 +126,7 @@ impl Rounds {
             &self.prober.config.node_name,
             result.attempts?,
             &pattern,
-            dns_cause,
+            dns_cause.map(|finding| finding.location),
         ))
     }
 }

@@ -1,51 +1,98 @@
-//! Turns the canary's results into the condition `PodPathFailing`. Performs no I/O.
+//! Turns the canary's results into the condition `PodPathFailing`, or the note `PodPathClosed`. Performs no I/O.
 
 use std::collections::BTreeSet;
 
 use weft_proto::api::canary::{CanaryCheck, CanaryResult, CanaryStatus, CheckState, PodPath};
 use weft_proto::api::{Condition, Health, Reason};
+use weft_proto::names::PROBE_PORT;
 use weft_status::canary::list_checks;
 
-/// Returns the condition for the failing checks or, if there are none, for the lossy ones.
+/// Returns the condition for the failing checks or, if there are none, for the lossy or the closed ones.
 pub(crate) fn condition(status: &CanaryStatus) -> Option<Condition> {
     let worst = status.results.iter().map(|result| result.state).max()?;
     let quantity = match worst {
         CheckState::Failing => "",
         CheckState::Lossy => "some ",
-        _ => return None,
+        _ => return closed_note(status),
     };
     let failing = || status.results.iter().filter(|result| result.state == worst);
-    let paths = list_checks(&status.results, worst, CanaryCheck::describe_path);
+    let paths = list_checks(&status.results, |it| it.state == worst, CanaryCheck::describe_path);
     let mut message = format!("{quantity}new pod connections fail {}", paths.join(", "));
     let mut hint = "run `agent test`".to_owned();
     if let Some(location) = failing().find_map(|result| result.location.as_ref()) {
         message = format!("{message}. {}", location.message);
         hint.clone_from(&location.hint);
     }
-    let works = |path: PodPath| {
-        let mut of_path = status.results.iter().filter(|result| result.check.path == path);
-        of_path.any(|result| result.state == CheckState::Verified)
-    };
     // Nobody intends random loss, a broken NIC, or pods that reach no other pod.
     let may_be_intended = worst == CheckState::Failing
-        && [PodPath::Local, PodPath::ToNode].into_iter().any(works)
+        && [PodPath::Local, PodPath::ToNode].into_iter().any(|path| has_verified(status, path))
         && failing().any(|result| result.check.path != PodPath::Offload);
     if may_be_intended {
-        let exemption = |CanaryResult { check, .. }: &CanaryResult| {
-            if works(check.path) { check.to_string() } else { check.path.as_str().to_owned() }
-        };
         // The exemption of the tunnel covers the host's connections through it.
         let is_covered = |CanaryResult { check, .. }: &CanaryResult| {
             check.path == PodPath::FromHost
                 && failing()
                     .any(|it| it.check == CanaryCheck { path: PodPath::ToNode, ..check.clone() })
         };
-        let uncovered = failing().filter(|result| !is_covered(result));
-        let exemptions = Vec::from_iter(BTreeSet::from_iter(uncovered.map(exemption)));
-        hint = format!("{hint}. If this is intended, add {} to CANARY_SKIP", exemptions.join(","));
+        if failing().all(uses_probe_port_of_host) {
+            hint = format!(
+                "{hint}. To keep the other ports of a node closed, allow TCP {PROBE_PORT} from the pod CIDR"
+            );
+        }
+        let exemptions = list_exemptions(status, failing().filter(|result| !is_covered(result)));
+        hint = format!("{hint}. If this is intended, add {exemptions} to CANARY_SKIP");
     }
     let subjects = BTreeSet::from_iter(failing().map(|result| result.check.path.as_str()));
     Some(Condition::new(Health::Degraded, Reason::PodPathFailing, message, hint).about(subjects))
+}
+
+fn closed_note(status: &CanaryStatus) -> Option<Condition> {
+    let closed = || status.results.iter().filter(|result| result.closed);
+    let first = closed().find(|result| result.location.is_some()).or(closed().next())?;
+    let paths = list_checks(&status.results, |it| it.closed, CanaryCheck::describe_path).join(", ");
+    let mut message = format!("the canary's connections {paths} fail, which may be intended");
+    if let Some(location) = &first.location {
+        message = format!("{message}. {}", location.message);
+    }
+    let remedy = match &first.location {
+        _ if uses_probe_port_of_host(first) => {
+            format!(
+                "To enable this check, allow TCP {PROBE_PORT} from the pod CIDR in the nodes' firewalls"
+            )
+        }
+        Some(location) => format!("If pods need it, {}", location.hint),
+        None => "If pods need it, follow the hint in `agent status` on that node".to_owned(),
+    };
+    let exemptions = list_exemptions(status, closed());
+    let hint = format!(
+        "no action is needed while your pods work. {remedy}. Then run `agent test`. To remove this note instead, \
+         add {exemptions} to CANARY_SKIP"
+    );
+    let subjects = BTreeSet::from_iter(closed().map(|result| result.check.path.as_str()));
+    Some(Condition::new(Health::Ok, Reason::PodPathClosed, message, hint).about(subjects))
+}
+
+fn uses_probe_port_of_host(result: &CanaryResult) -> bool {
+    [PodPath::ToHost, PodPath::Offload].contains(&result.check.path)
+}
+
+fn has_verified(status: &CanaryStatus, path: PodPath) -> bool {
+    status.results.iter().any(|it| (it.check.path, it.state) == (path, CheckState::Verified))
+}
+
+/// Returns the value of `CANARY_SKIP` that exempts these checks. It spares the families and protocols that work.
+fn list_exemptions<'a>(
+    status: &CanaryStatus,
+    results: impl Iterator<Item = &'a CanaryResult>,
+) -> String {
+    let exemption = |CanaryResult { check, .. }: &CanaryResult| {
+        if has_verified(status, check.path) {
+            check.to_string()
+        } else {
+            check.path.as_str().to_owned()
+        }
+    };
+    Vec::from_iter(BTreeSet::from_iter(results.map(exemption))).join(",")
 }
 
 #[cfg(test)]
@@ -53,17 +100,25 @@ mod tests {
     use weft_proto::Family;
     use weft_proto::api::canary::Transport;
 
-    use super::CheckState::{Failing, Lossy, Verified};
+    use super::CheckState::{Failing, Lossy, Untested, Verified};
     use super::*;
 
     fn condition_for(local: CheckState, egress: CheckState) -> Option<Condition> {
         let result = |(path, state)| {
             let check =
                 CanaryCheck { path, peer: None, family: Family::V4, protocol: Transport::Tcp };
-            CanaryResult { check, state, location: None, attempts: None }
+            CanaryResult { check, state, location: None, attempts: None, closed: state == Untested }
         };
         let results = [(PodPath::Local, local), (PodPath::Egress, egress)].map(result).into();
         condition(&CanaryStatus { results, ..CanaryStatus::default() })
+    }
+
+    #[test]
+    fn a_closed_path_is_a_note_unless_another_one_fails() {
+        let note = condition_for(Verified, Untested).unwrap();
+        assert_eq!((note.health, note.reason), (Health::Ok, Reason::PodPathClosed));
+        assert!(note.hint.ends_with("add egress to CANARY_SKIP"), "{}", note.hint);
+        assert_eq!(condition_for(Failing, Untested).unwrap().about, ["local"]);
     }
 
     #[test]

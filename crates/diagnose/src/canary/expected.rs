@@ -1,57 +1,53 @@
-//! Remembers the checks that have worked, and whose target can vanish. Otherwise an outage that removes a
-//! check would look like a node that never had it.
+//! Remembers the checks that have passed on this node. A loss on such a path is an outage, also after a restart.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::sync::Mutex;
 
 use weft_config::Config;
-use weft_host::{files, lock, machine};
 use weft_proto::Family;
 use weft_proto::api::canary::{CanaryCheck, CanaryResult, CheckState, PodPath};
 
-const FILE: &str = "canary.json";
-/// The other paths lose their target only with a setting, or with a change of the cluster's nodes.
-const PATHS: [PodPath; 2] = [PodPath::DefaultRoute, PodPath::Dns];
+use super::sample::Need;
+use super::state_file::StateFile;
 
-pub(super) struct ExpectedChecks {
-    path: PathBuf,
-    checks: Mutex<BTreeSet<CanaryCheck>>,
+const FILE: &str = "canary.json";
+/// The paths that a healthy cluster may have closed.
+const OPTIONAL_PATHS: [PodPath; 4] =
+    [PodPath::ToHost, PodPath::Egress, PodPath::DefaultRoute, PodPath::VirtualIp];
+
+/// The checks are stored without their peer, because the peers change.
+pub(super) struct ExpectedChecks(StateFile<BTreeSet<CanaryCheck>>);
+
+fn without_peer(check: &CanaryCheck) -> CanaryCheck {
+    CanaryCheck { peer: None, ..*check }
 }
 
 impl ExpectedChecks {
     /// Reads the file. An exemption makes the node forget a check, so the operator can remove the exemption later.
     pub(super) fn open(config: &Config) -> Self {
-        let path = config.state_dir.join(FILE);
-        let consequence = "a default route or a DNS Service that is already gone is not reported";
-        let mut checks: BTreeSet<CanaryCheck> =
-            files::read_json_or_none(&path, consequence).unwrap_or_default();
-        let count = checks.len();
-        checks.retain(|check| !config.canary_skip.contains(check));
-        if checks.len() < count {
-            // `StateDirUnwritable` reports a failure.
-            let _ = files::replace_json(&path, &checks);
-        }
-        Self { path, checks: checks.into() }
+        let consequence = "a path that has stopped working meanwhile is only a note";
+        let checks: StateFile<BTreeSet<_>> =
+            StateFile::open(config.state_dir.join(FILE), consequence);
+        checks.lock().retain(|check| !config.canary_skip.contains(check));
+        Self(checks)
     }
 
     pub(super) fn contains(&self, path: PodPath, family: Family) -> bool {
-        lock(&self.checks).iter().any(|check| (check.path, check.family) == (path, family))
+        self.0.lock().iter().any(|check| (check.path, check.family) == (path, family))
     }
 
-    /// Adds the verified checks. If the file cannot be written, the next call tries again.
+    /// Returns what a loss means for a check other than `dns`.
+    pub(super) fn need(&self, check: &CanaryCheck) -> Need {
+        if OPTIONAL_PATHS.contains(&check.path) && !self.0.lock().contains(&without_peer(check)) {
+            Need::Optional
+        } else {
+            Need::Required
+        }
+    }
+
+    /// Adds the verified checks, and writes the file if it is out of date.
     pub(super) async fn record(&self, results: &[CanaryResult]) {
-        let mut checks = lock(&self.checks).clone();
-        let count = checks.len();
         let verified = results.iter().filter(|result| result.state == CheckState::Verified);
-        checks.extend(verified.map(|it| &it.check).filter(|it| PATHS.contains(&it.path)).cloned());
-        if checks.len() == count {
-            return;
-        }
-        let path = self.path.clone();
-        let write = move || files::replace_json(&path, &checks).map(|()| checks);
-        if let Ok(Ok(checks)) = machine::blocking(write).await {
-            *lock(&self.checks) = checks;
-        }
+        self.0.lock().extend(verified.map(|result| without_peer(&result.check)));
+        self.0.save().await;
     }
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_dataplane::is_canary_client;
 use weft_nftables::layout::{Stage, tables};
+use weft_nftables::read::{Criterion, CtStates, ParsedRule};
 use weft_nftables::render::is_weft_table;
 use weft_proto::api::canary::LossLocation;
 use weft_proto::names::{BRIDGE, WIREGUARD};
@@ -33,18 +34,21 @@ pub(super) enum Evidence {
 pub(super) struct Finding {
     pub evidence: Evidence,
     pub location: LossLocation,
+    /// Whether a wrong checksum would explain the loss.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspects_checksum: bool,
 }
 
 impl Finding {
     pub(super) fn new(evidence: Evidence, message: String, hint: String) -> Self {
-        Self { evidence, location: LossLocation { message, hint } }
+        Self { evidence, location: LossLocation { message, hint }, suspects_checksum: false }
     }
 }
 
 /// The kernel state that an explanation quotes.
 pub(super) trait HostRules {
-    /// Returns the text of the nftables rule in an event.
-    fn nftables_rule(&mut self, event: &Event) -> Option<String>;
+    /// Returns the nftables rule in an event.
+    fn nftables_rule(&mut self, event: &Event) -> Option<ParsedRule>;
     /// Describes the routing rule or route that discards the packet in an event. With `is_routed`, it
     /// describes instead the routing rule that selects another program's table.
     fn routing_rule(&mut self, event: &Event, is_routed: bool) -> Option<String>;
@@ -172,11 +176,36 @@ impl Explainer<'_> {
             }
             return Some(self.blame(events, rule, &format!("drops {subject}")));
         }
-        self.explain_route(events, subject)
+        let lacks_dnat = is_request && self.is_service && !events.iter().any(is_translated);
+        lacks_dnat
+            .then(|| self.find_notrack_rule(events))
+            .flatten()
+            .or_else(|| self.explain_route(events, subject))
+    }
+
+    /// Names the rule that keeps conntrack, and so DNAT, from a request that the host forwards.
+    fn find_notrack_rule(&mut self, events: &[Event]) -> Option<Finding> {
+        events.iter().find(|event| event.is_in_tap(Stage::TapLeaving))?;
+        let mut foreign = events.iter().filter(|it| it.rule.is_some() && !is_weft_table(&it.table));
+        let event =
+            foreign.find(|it| self.rules.nftables_rule(it).is_some_and(|rule| rule.may_untrack))?;
+        let node = self.node;
+        Some(Finding::new(
+            Evidence::Rule,
+            format!(
+                "on {node}, {} leaves it untracked (NOTRACK), so no Service rule can translate it",
+                event.location()
+            ),
+            format!(
+                "delete that rule, or start the program that it belongs to, such as NodeLocal DNSCache. On {node}, \
+                 {} shows it",
+                event.list_command()
+            ),
+        ))
     }
 
     /// Returns true for the load balancer's handling of a probe to a virtual IP. It applies DNAT, and drops
-    /// each packet that it has copied.
+    /// the reply.
     fn is_forwarded_by(&self, event: &Event) -> bool {
         is_canary_client(self.probe.from) && event.table.ends_with(tables::BALANCER)
     }
@@ -273,8 +302,9 @@ impl Explainer<'_> {
             }
             None if lacks_dnat && leaving.is_some() => {
                 let hint = format!(
-                    "no Service proxy has translated the ClusterIP. Check that kube-proxy runs on {node}: \
-                     `kubectl -n kube-system get pod -o wide`; with SERVICE_PROXY=on, run `agent services`"
+                    "no Service rule has translated the ClusterIP. Check that kube-proxy runs on {node}: \
+                     `kubectl -n kube-system get pod -o wide`; with SERVICE_PROXY=on, run `agent services`. If other \
+                     Services work, look for a NOTRACK rule: `iptables-legacy-save -t raw`"
                 );
                 Finding::new(evidence, message, hint)
             }
@@ -285,7 +315,12 @@ impl Explainer<'_> {
     /// Names the rule of `event`, which is one of a packet's `events`.
     fn blame(&mut self, events: &[Event], event: &Event, action: &str) -> Finding {
         let node = self.node;
-        let text = self.rules.nftables_rule(event).map(|text| format!(" ({text})"));
+        let rule = self.rules.nftables_rule(event);
+        // conntrack takes a packet with a wrong checksum for invalid, and many firewalls drop those.
+        let suspects_checksum = rule.iter().flat_map(ParsedRule::required).any(|criterion| {
+            matches!(criterion, Criterion::CtState(it) if it.intersects(CtStates::INVALID) && !it.intersects(CtStates::NEW))
+        });
+        let text = rule.map(|rule| format!(" ({})", rule.without_annotations()));
         let message =
             format!("on {node}, {}{} {action}", event.location(), text.unwrap_or_default());
         let hint = if is_weft_table(&event.table) {
@@ -297,7 +332,7 @@ impl Explainer<'_> {
             let remedy = self.describe_remedy(events);
             format!("{remedy}. On {node}, {list} shows its rules")
         };
-        Finding::new(Evidence::Rule, message, hint)
+        Finding { suspects_checksum, ..Finding::new(Evidence::Rule, message, hint) }
     }
 
     /// Says what a chain must accept, for a packet with these events.

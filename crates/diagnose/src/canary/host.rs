@@ -1,4 +1,4 @@
-//! The canary's use of the host's own stack: TCP probes, listeners for probes, routes and addresses.
+//! The canary's use of the host's own stack: TCP probes, routes and addresses.
 #![allow(unsafe_code, reason = "TCP_INFO and SIOCOUTQ have no safe API")]
 
 use std::io;
@@ -12,7 +12,7 @@ use nix::libc;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{SockaddrIn6, SockaddrStorage, setsockopt, sockopt};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream};
 use weft_nftables::layout::signals::PROBE_PRIORITY;
 use weft_proto::Family;
 use weft_proto::names::PROBE_PORT;
@@ -27,7 +27,6 @@ const TRANSFER_DATA: [u8; 8 * TRANSFER_MSS as usize] = [0x77; 8 * TRANSFER_MSS a
 /// The first pause before a transfer's state is read again. It doubles each time.
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const LISTEN_BACKLOG: u32 = 64;
 
 /// Returns true if the host has a route to this address. Sends no packet.
 pub(super) fn has_route_to(address: IpAddr) -> bool {
@@ -48,26 +47,10 @@ pub(super) fn interface_addresses(name: &str) -> Vec<IpAddr> {
 }
 
 /// Opens a socket whose packets do not count as traffic on a tunnel.
-fn open_socket(address: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+pub(super) fn open_socket(family: Family) -> io::Result<TcpSocket> {
+    let socket = if family.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
     setsockopt(&socket, sockopt::Priority, &PROBE_PRIORITY.cast_signed())?;
-    socket.bind(address)?;
     Ok(socket)
-}
-
-/// A listener that never accepts. The kernel completes handshakes and acknowledges data by itself, however
-/// busy the agent is.
-pub(super) struct Listener {
-    pub address: SocketAddr,
-    _socket: TcpListener,
-}
-
-impl Listener {
-    /// Returns `None` if the port is taken, or if the host does not have the address yet.
-    pub(super) fn open(ip: IpAddr, port: u16) -> Option<Self> {
-        let address = SocketAddr::new(ip, port);
-        Some(Self { address, _socket: open_socket(address).ok()?.listen(LISTEN_BACKLOG).ok()? })
-    }
 }
 
 /// Connects from this source port, and sends data if the probe is a transfer. Has no timeout.
@@ -83,7 +66,7 @@ pub(super) async fn connect(probe: Probe, port: u16) -> Response {
             Err(_) => Response::Untestable,
         },
         (Ok(_), _) => Response::Answered(started.elapsed()),
-        // The peer has closed its listener already.
+        // The peer's agent has stopped.
         (Err(error), Method::Transfer) if error.kind() == io::ErrorKind::ConnectionRefused => {
             Response::Untestable
         }
@@ -92,7 +75,8 @@ pub(super) async fn connect(probe: Probe, port: u16) -> Response {
 }
 
 fn open_client(address: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = open_socket(address)?;
+    let socket = open_socket(Family::of(address.ip()))?;
+    socket.bind(address)?;
     // Close with a reset, which leaves no socket behind on either side.
     setsockopt(&socket, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
     setsockopt(&socket, sockopt::TcpMaxSeg, &TRANSFER_MSS)?;

@@ -8,7 +8,7 @@ use weft_config::Config;
 use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::IPPROTO_UDP;
 use weft_nftables::expr::Rule;
-use weft_nftables::read::{Scope, for_each_rule};
+use weft_nftables::read::{ParsedRule, Scope, for_each_rule};
 use weft_proto::Family;
 
 use super::explain::{Evidence, Explainer, Finding, HostRules};
@@ -83,12 +83,12 @@ struct KernelRules {
 }
 
 impl HostRules for KernelRules {
-    fn nftables_rule(&mut self, event: &Event) -> Option<String> {
+    fn nftables_rule(&mut self, event: &Event) -> Option<ParsedRule> {
         let (_, table) = event.table.split_once(' ')?;
         let (scope, mut found) = (Scope::chain(event.family, table, &event.chain), None);
         for_each_rule(&mut open_netfilter().ok()?, scope, |rule| {
             if Some(rule.handle) == event.rule {
-                found = Some(rule.without_annotations().to_string());
+                found = Some(rule);
             }
         })
         .ok()?;

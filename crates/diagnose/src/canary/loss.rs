@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use weft_proto::api::canary::Attempts;
 
+use crate::dns_message::ResponseCode;
+
 /// Number of recent rounds whose flows are counted.
 const WINDOW_ROUNDS: usize = 12;
 /// Number of rounds without loss after which a check is no longer suspect or lossy.
@@ -14,9 +16,16 @@ const MIN_CLEAN_ROUNDS: usize = 5;
 const MIN_LOSS_DURATION: Duration = Duration::from_secs(30);
 /// The counts are forgotten after this time without any answer.
 const MAX_WINDOW_AGE: Duration = Duration::from_secs(60);
-/// The fewest flows from which a loss rate is judged.
-pub(super) const MIN_FLOWS: usize = 16;
-const MIN_LOSS_PERCENT: usize = 10;
+/// A lost flow adds this to a check's score, and an answered one subtracts 1. So the score grows only while more
+/// than 10% are lost (a CUSUM test).
+const LOSS_SCORE: usize = 9;
+/// The score at which a check is lossy. A loss of a third reaches it after about 65 flows, and a loss of 6%
+/// less than once in 100 million flows.
+const LOSSY_SCORE: usize = 150;
+/// Number of flows from which a single round judges a loss rate.
+pub(super) const RATED_FLOWS: usize = 24;
+/// How many of them must be lost. With a loss of 6%, that happens in one round of 400.
+pub(super) const MIN_RATED_LOSSES: usize = 6;
 /// The fewest lost flows, and the fewest answered ones, from which a pattern is concluded.
 const MIN_PATTERN_FLOWS: usize = 2;
 /// The same for source ports, which chance would separate more often.
@@ -29,8 +38,8 @@ pub(super) enum Response {
     Answered(Duration),
     /// Nothing, or a rejection.
     Missing,
-    /// A DNS server's SERVFAIL.
-    ServerFailure,
+    /// A DNS response without the expected address.
+    Unresolved(ResponseCode),
     /// The handshake has worked, but data was lost.
     Retransmitted,
     /// The flow could not be opened, for a reason that does not affect pods.
@@ -84,12 +93,25 @@ pub(super) struct LossWindow {
     updated_at: Option<Instant>,
     /// When the first flow was lost after a clean period.
     suspect_since: Option<Instant>,
+    /// The evidence since then that more than 10% are lost.
+    score: usize,
     is_lossy: bool,
 }
 
 impl LossWindow {
-    /// Records a round. `flows` is empty if it has none that count. With `is_single_round`, a loss need not last.
-    pub(super) fn record(&mut self, flows: Vec<Flow>, is_single_round: bool, now: Instant) {
+    /// Records the only round of `agent test`. The check is lossy if at least `min_losses` flows are lost.
+    pub(super) fn record_single_round(
+        &mut self,
+        flows: Vec<Flow>,
+        min_losses: usize,
+        now: Instant,
+    ) {
+        self.record(flows, now);
+        self.is_lossy = self.flows().filter(|flow| flow.is_lost()).count() >= min_losses;
+    }
+
+    /// Records a round. `flows` is empty if it has none that count.
+    pub(super) fn record(&mut self, flows: Vec<Flow>, now: Instant) {
         if flows.is_empty() {
             if self.updated_at.is_some_and(|at| now >= at + MAX_WINDOW_AGE) {
                 *self = Self::default();
@@ -97,20 +119,21 @@ impl LossWindow {
             return;
         }
         self.updated_at = Some(now);
+        let lost = flows.iter().filter(|flow| flow.is_lost()).count();
+        self.score =
+            (self.score + lost * LOSS_SCORE).saturating_sub(flows.len() - lost).min(LOSSY_SCORE);
         self.rounds.push_front(flows);
         self.rounds.truncate(WINDOW_ROUNDS);
-        let has_loss = |round: &&Vec<Flow>| round.iter().any(Flow::is_lost);
-        if !self.rounds.iter().take(MIN_CLEAN_ROUNDS).any(|round| has_loss(&round)) {
-            (self.suspect_since, self.is_lossy) = (None, false);
+        if !self.rounds.iter().take(MIN_CLEAN_ROUNDS).flatten().any(Flow::is_lost) {
+            (self.suspect_since, self.score, self.is_lossy) = (None, 0, false);
             return;
         }
-        let since = *self.suspect_since.get_or_insert(now);
-        let is_lasting = now >= since + MIN_LOSS_DURATION
-            && self.rounds.front().as_ref().is_some_and(has_loss)
-            && self.rounds.iter().filter(has_loss).count() >= WINDOW_ROUNDS / 2;
-        let (sent, lost) = (self.flows().count(), self.flows().filter(|it| it.is_lost()).count());
-        let is_frequent = sent >= MIN_FLOWS && lost * 100 >= sent * MIN_LOSS_PERCENT;
-        self.is_lossy |= is_frequent && (is_lasting || is_single_round);
+        let is_lasting = now >= *self.suspect_since.get_or_insert(now) + MIN_LOSS_DURATION;
+        self.is_lossy = match self.score {
+            0 => false,
+            LOSSY_SCORE if is_lasting => true,
+            _ => self.is_lossy,
+        };
     }
 
     fn flows(&self) -> impl Iterator<Item = &Flow> {
@@ -182,7 +205,7 @@ mod tests {
         while second < seconds {
             let count = if window.is_suspect() { 6 } else { 2 };
             let flows = Vec::from_iter((0..count).map(|_| next(second)));
-            window.record(flows, false, start + Duration::from_secs(second));
+            window.record(flows, start + Duration::from_secs(second));
             lossy_at = lossy_at.or(window.is_lossy().then_some(second));
             second += if window.is_suspect() { 3 } else { 30 };
         }
@@ -205,6 +228,16 @@ mod tests {
         assert_eq!(run(&mut LossWindow::default(), 86_400, rare), None);
         let brief = |second| flow(second < 28 && rng.random(), 1, 1);
         assert_eq!(run(&mut LossWindow::default(), 600, brief), None);
+    }
+
+    #[test]
+    fn a_loss_of_6_percent_is_no_verdict_for_a_month_and_one_of_15_percent_is() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut lossy_at = |percent, seconds| {
+            run(&mut LossWindow::default(), seconds, |_| flow(rng.random_ratio(percent, 100), 1, 1))
+        };
+        assert_eq!(lossy_at(6, 30 * 86_400), None);
+        assert!((0..100).all(|_| lossy_at(15, 1800).is_some()));
     }
 
     #[test]

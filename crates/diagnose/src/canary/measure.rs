@@ -9,18 +9,21 @@ use tokio::time::{sleep, timeout};
 use weft_host::lock;
 use weft_overlay::connect;
 use weft_proto::Family;
-use weft_proto::api::canary::{LossLocation, PodPath, Transport};
+use weft_proto::api::canary::{CanaryCheck, PodPath, Transport};
+use weft_proto::names::PROBE_PORT;
 
-use super::causes;
-use super::dns::Admission;
+use super::dns_policy::Admission;
 use super::endpoint::Wiring;
+use super::explain::Finding;
 use super::host::has_route_to;
 use super::loss::Flow;
-use super::packet::Probe;
+use super::packet::{Method, Probe};
 use super::plan::PlannedCheck;
 use super::prober::{CONTROL_TIMEOUT, Request};
 use super::round::Rounds;
-use super::verdicts::{Measurement, Outcome, Sample, Verdicts};
+use super::sample::{Flows, Measurement, Need, Outcome, Sample};
+use super::verdicts::Verdicts;
+use super::{causes, dns_causes};
 
 /// How much longer a DNS server may take to answer than other targets. Resolvers wait for five seconds.
 const DNS_EXTRA_TIMEOUT: Duration = Duration::from_millis(1250);
@@ -38,8 +41,11 @@ impl Rounds {
         verdicts: &Verdicts,
     ) -> Vec<Sample> {
         let Some(first) = checks.first() else { return Vec::new() };
-        let probes =
-            Vec::from_iter(checks.iter().map(|it| (it.probe, verdicts.flow_count(&it.check))));
+        let probes = Vec::from_iter(
+            checks
+                .iter()
+                .map(|it| (it.probe, verdicts.flows(&it.check, self.need(&it.check, &[])))),
+        );
         let measurements = match (first.check.path, first.peer) {
             (PodPath::FromNode, Some(peer)) => {
                 let request = Request::Send(probes.into_iter().map(|(probe, _)| probe).collect());
@@ -58,11 +64,35 @@ impl Rounds {
                     .collect();
             }
         };
-        checks
-            .iter()
-            .zip(measurements)
-            .map(|(planned, it)| self.to_sample(planned, it, None))
-            .collect()
+        let samples = checks.iter().zip(measurements).map(|(planned, measurement)| async {
+            let mut sample = self.to_sample(planned, measurement, None);
+            if planned.check.path == PodPath::Offload
+                && sample.measurement.outcome == Outcome::Lost
+                && !self.is_listener_reachable(wiring, planned.probe).await
+            {
+                sample.need = Need::Optional;
+            }
+            sample
+        });
+        join_all(Vec::from_iter(samples)).await
+    }
+
+    /// Returns what it means if these flows of a check are lost.
+    fn need(&self, check: &CanaryCheck, flows: &[Flow]) -> Need {
+        let dns =
+            self.dns.as_ref().filter(|_| check.path == PodPath::Dns).and_then(|dns| dns.target());
+        dns.map_or_else(|| self.prober.expected.need(check), |target| target.need_for(flows))
+    }
+
+    /// Returns true if the listener of a lost transfer answers the canary's own SYN, which needs no offload.
+    async fn is_listener_reachable(&self, wiring: &Wiring, transfer: Probe) -> bool {
+        let Some(&from) = wiring.addresses.iter().find(|it| it.is_ipv4() == transfer.to.is_ipv4())
+        else {
+            return false;
+        };
+        let probe = (Probe { from, method: Method::Packet, ..transfer }, Flows::with_retries(1));
+        let control = std::future::ready(Outcome::Lost).boxed();
+        self.prober.send(wiring, probe, control).await.outcome == Outcome::Answered
     }
 
     /// Returns a measurement, and the cause of a total loss if that needs no trace.
@@ -70,9 +100,9 @@ impl Rounds {
         &self,
         wiring: &Wiring,
         path: PodPath,
-        (probe, flow_count): (Probe, usize),
-    ) -> (Measurement, Option<LossLocation>) {
-        let send = self.prober.send(wiring, (probe, flow_count), self.control(path, probe).boxed());
+        (probe, flows): (Probe, Flows),
+    ) -> (Measurement, Option<Finding>) {
+        let send = self.prober.send(wiring, (probe, flows), self.control(path, probe).boxed());
         match path {
             PodPath::Dns => self.measure_dns(probe, send).await,
             PodPath::DefaultRoute if !has_route_to(probe.to.ip()) => {
@@ -91,10 +121,10 @@ impl Rounds {
         &self,
         probe: Probe,
         send: impl Future<Output = Measurement>,
-    ) -> (Measurement, Option<LossLocation>) {
+    ) -> (Measurement, Option<Finding>) {
         if let Some(decided) = self.decide_dns(probe).await {
             if decided.1.is_some() {
-                self.dns.refresh_after_loss().await;
+                self.refresh_dns_service().await;
             }
             return decided;
         }
@@ -106,38 +136,28 @@ impl Rounds {
         if let Some(decided) = self.decide_dns(probe).await {
             return decided;
         }
-        let known = self.dns.target(Family::of(probe.from)).zip(self.dns.frontend(probe.from));
-        let cause = known.filter(|_| measurement.outcome == Outcome::Lost).and_then(
-            |(target, frontend)| {
-                causes::explain_dns_outage(
-                    &self.prober.config.node_name,
-                    &target,
-                    &frontend,
-                    &measurement.flows,
-                )
-            },
-        );
+        let lookup = self.describe_lookup().filter(|_| measurement.outcome == Outcome::Lost);
+        let cause = lookup.and_then(|lookup| lookup.explain_outage(&measurement.flows));
         (measurement, cause)
     }
 
-    async fn decide_dns(&self, probe: Probe) -> Option<(Measurement, Option<LossLocation>)> {
-        if self.dns.is_absent() {
-            return Some((Outcome::Lost.into(), Some(causes::deleted_dns_service())));
-        }
-        let Some(target) =
-            self.dns.target(Family::of(probe.from)).filter(|it| it.server == probe.to)
-        else {
+    async fn decide_dns(&self, probe: Probe) -> Option<(Measurement, Option<Finding>)> {
+        let dns = self.dns.as_ref()?;
+        let Some(target) = dns.target().filter(|it| it.server() == probe.to) else {
             return Some((Outcome::Inconclusive.into(), None));
         };
-        // A cache is on the host, so it stands between the canary and the policies.
-        let admission =
-            if target.is_cache { Admission::Open } else { self.dns.admission(probe.from).await };
-        match admission {
+        match dns.admission(&target, probe.from).await {
             Admission::Open => None,
             Admission::Selective => Some((Outcome::Inconclusive.into(), None)),
             Admission::Closed(policies) => {
-                Some((Outcome::Lost.into(), Some(causes::closed_dns_pods(&policies))))
+                Some((Outcome::Lost.into(), Some(dns_causes::closed_dns_pods(&policies))))
             }
+        }
+    }
+
+    async fn refresh_dns_service(&self) {
+        if let Some(dns) = &self.dns {
+            dns.refresh_after_loss().await;
         }
     }
 
@@ -146,14 +166,25 @@ impl Rounds {
         match path {
             // The peer is silent. Otherwise `send_to_peer` has the control.
             PodPath::ToNode => Outcome::HostAlsoFails,
+            PodPath::ToHost if self.has_pod_on_probe_port() => Outcome::Inconclusive,
             PodPath::Egress if !host_gets_reply(probe).await => Outcome::HostAlsoFails,
             PodPath::Service if !self.is_api_server_up(probe).await => Outcome::Inconclusive,
             PodPath::Dns => {
-                tokio::join!(self.dns.refresh_after_loss(), sleep(DNS_EXTRA_TIMEOUT));
+                tokio::join!(self.refresh_dns_service(), sleep(DNS_EXTRA_TIMEOUT));
                 Outcome::Lost
             }
             _ => Outcome::Lost,
         }
+    }
+
+    /// Returns true if a pod's `hostPort` gets the probes that are meant for the host.
+    fn has_pod_on_probe_port(&self) -> bool {
+        self.prober.ipam.with_leases(|leases| {
+            leases
+                .values()
+                .flat_map(|lease| &lease.port_mappings)
+                .any(|it| it.host_port == PROBE_PORT)
+        })
     }
 
     async fn is_api_server_up(&self, probe: Probe) -> bool {
@@ -174,7 +205,7 @@ impl Rounds {
         &self,
         planned: &PlannedCheck,
         mut measurement: Measurement,
-        cause: Option<LossLocation>,
+        cause: Option<Finding>,
     ) -> Sample {
         let PlannedCheck { check, peer, session, .. } = planned.clone();
         // A checksum fault also stops the tunnel's probes, and only this check can name it.
@@ -187,7 +218,7 @@ impl Rounds {
             let outcome = measurement.outcome;
             tracing::debug!(%check, peer = check.peer, ?outcome, "the canary got no reply");
         }
-        Sample { check, session, measurement, cause }
+        Sample { need: self.need(&check, &measurement.flows), check, session, measurement, cause }
     }
 }
 

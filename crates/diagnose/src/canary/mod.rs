@@ -3,22 +3,27 @@
 //!
 //! ```text
 //! peers, dns, expected ─► plan ─► round ─┬► measure ─► prober ─► attempt ─┬► socket ─► endpoint (veth pair)
-//!                                        │                                └► host (TCP sockets)
-//!                                        ├► verdicts, loss ─► status, condition
-//!                                        ├► blame ─► locate, wire ─► explain, causes
+//!                                        │                                └► host, listener (TCP sockets)
+//!                                        ├► verdicts ─► history, loss, budget ─► status, condition
+//!                                        ├► blame ─► locate, wire ─► explain, causes, dns_causes
 //!                                        └► fragmentation
 //! ```
 
 mod attempt;
 mod blame;
+mod budget;
 mod causes;
 mod condition;
 mod dns;
+mod dns_causes;
+mod dns_policy;
 mod endpoint;
 mod expected;
 mod explain;
 mod fragmentation;
+mod history;
 mod host;
+mod listener;
 mod locate;
 mod loss;
 mod measure;
@@ -27,15 +32,18 @@ mod peers;
 mod plan;
 mod prober;
 mod round;
+mod sample;
 mod socket;
+mod state_file;
 mod verdicts;
 mod wire;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
+use futures_util::future::OptionFuture;
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::IpamService;
@@ -47,11 +55,12 @@ use weft_host::pending_tasks::PendingTasks;
 use weft_kube::Kube;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
+use weft_overlay::connect::Outcome;
 use weft_overlay::monitor::OverlayMonitor;
+use weft_pods::PodResolver;
 use weft_policy::engine::EngineHandle;
-use weft_proto::Family;
 use weft_proto::api::Condition;
-use weft_proto::api::canary::{CanaryCheck, CanaryStatus, PodPath, Transport};
+use weft_proto::api::canary::{CanaryResult, CanaryStatus, CheckState, PodPath};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::NodeRecord;
 
@@ -61,11 +70,13 @@ use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::RecentAddresses;
 use self::expected::ExpectedChecks;
 use self::fragmentation::Fragmentation;
+use self::listener::TransferListeners;
 use self::peers::RecentPeers;
-use self::prober::{MAX_CONCURRENT_REQUESTS, MAX_LISTEN_REQUESTS, Prober};
+use self::prober::{MAX_CONCURRENT_REQUESTS, Prober};
 use self::round::Rounds;
 use self::verdicts::Verdicts;
 use crate::tap::Taps;
+use crate::test::dns::query_upstream;
 
 /// The interval between rounds while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -101,6 +112,8 @@ pub struct CanaryInputs {
     pub kube: Option<Kube>,
     /// Knows whether network policy admits the canary to the DNS pods.
     pub policy: Option<EngineHandle>,
+    /// The DNS configuration of the newest pod.
+    pub last_resolver: watch::Receiver<Option<PodResolver>>,
     /// The state that is shared with the load balancer.
     pub virtual_ips: VirtualIpProbes,
     /// Whether a previous CNI plugin remains, which may use addresses that weft considers free.
@@ -114,6 +127,9 @@ pub struct Canary {
     status: Mutex<CanaryStatus>,
     /// What the last two rounds have both found.
     fragmentation: Mutex<Option<Fragmentation>>,
+    checksum_hint: Mutex<Option<String>>,
+    /// Signals that `agent test` has verified a check that is in backoff.
+    reopened: Notify,
 }
 
 fn idle_status(reason: impl Into<String>) -> CanaryStatus {
@@ -132,10 +148,12 @@ impl Canary {
             monitor,
             kube,
             policy,
+            last_resolver,
             virtual_ips,
             is_migrating,
         } = inputs;
         let expected = ExpectedChecks::open(&config);
+        let dns = ClusterDns::open(&config, kube.clone(), policy, ipam.clone());
         if is_migrating || config.canary_skip.is_all() {
             if let Err(error) = canary_link::remove() {
                 tracing::warn!(%error, "cannot remove the canary's veth pair");
@@ -143,14 +161,19 @@ impl Canary {
             let reason =
                 if is_migrating { "a migration is in progress" } else { "CANARY_SKIP is all" };
             prober::serve(&mesh, Weak::new());
+            tasks.add(async move {
+                expected.record(&[]).await;
+                std::future::pending::<()>().await;
+            });
             return Self::new(None, reason);
         }
         let endpoint = Endpoint::new(ipam.clone(), consensus.clone(), virtual_ips.canary_addresses);
         tasks.add(endpoint.clone().follow_addresses());
         tasks.add(endpoint.clone().serve());
         let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
-        let dns =
-            ClusterDns::new(kube.clone().filter(|_| checks_dns(&config)), policy, ipam.clone());
+        if let Some(dns) = &dns {
+            tasks.add(dns.clone().follow_pods(last_resolver));
+        }
         let prober = Arc::new(Prober {
             config,
             mesh,
@@ -160,11 +183,12 @@ impl Canary {
             dataplane,
             taps: Taps::default(),
             permits,
-            listen_permits: Arc::new(Semaphore::new(MAX_LISTEN_REQUESTS)),
+            listeners: TransferListeners::default(),
+            expected,
             virtual_ips: virtual_ips.paths.subscribe(),
         });
         prober::serve(&prober.mesh, Arc::downgrade(&prober));
-        let rounds = Rounds { prober, monitor, kube, api_check: Mutex::default(), dns, expected };
+        let rounds = Rounds { prober, monitor, kube, api_check: Mutex::default(), dns };
         let canary = Self::new(Some(rounds), "starting");
         tasks.add(canary.clone().run(ipam));
         canary
@@ -175,6 +199,8 @@ impl Canary {
             rounds,
             status: idle_status(idle_reason).into(),
             fragmentation: Mutex::default(),
+            checksum_hint: Mutex::default(),
+            reopened: Notify::new(),
         })
     }
 
@@ -187,6 +213,11 @@ impl Canary {
     pub fn conditions(&self) -> Vec<Condition> {
         let fragmentation = lock(&self.fragmentation).as_ref().map(Fragmentation::condition);
         condition(&lock(&self.status)).into_iter().chain(fragmentation).collect()
+    }
+
+    /// Returns the remedy, if the last round has found that checksum offload fails.
+    pub fn checksum_hint(&self) -> Option<String> {
+        lock(&self.checksum_hint).clone()
     }
 
     pub(crate) fn recent_addresses(&self) -> RecentAddresses {
@@ -203,11 +234,45 @@ impl Canary {
         let (mut peers, mut verdicts) =
             (RecentPeers::default(), Verdicts::for_single_round(&known));
         match timeout(TEST_TIMEOUT, rounds.run(&candidates, &mut peers, &mut verdicts)).await {
-            Ok(result) => result.unwrap_or_else(idle_status),
+            Ok(result) => {
+                let status = result.unwrap_or_else(idle_status);
+                let is_open = |closed: &CanaryResult| {
+                    status
+                        .results
+                        .iter()
+                        .any(|it| it.check == closed.check && it.state == CheckState::Verified)
+                };
+                if self
+                    .status()
+                    .results
+                    .iter()
+                    .filter(|it| it.state == CheckState::Untested)
+                    .any(is_open)
+                {
+                    self.reopened.notify_one();
+                }
+                status
+            }
             // An earlier failure still counts, but an earlier success must not pass the test.
-            Err(_) if condition(&self.status()).is_some() => self.status(),
+            Err(_) if self.status().results.iter().any(|it| it.state >= CheckState::Lossy) => {
+                self.status()
+            }
             Err(_) => idle_status("its round timed out"),
         }
+    }
+
+    /// Asks the pods' DNS server for an external name, for `agent test`. Returns `None` unless pods may use
+    /// the default route, because the cluster may have no internet access on purpose.
+    pub(crate) async fn test_upstream_dns(&self) -> Option<(SocketAddr, Outcome)> {
+        let (rounds, results) = (self.rounds.as_ref()?, self.status().results);
+        results.iter().find(|it| {
+            (it.check.path, it.state) == (PodPath::DefaultRoute, CheckState::Verified)
+        })?;
+        let target = rounds.dns.as_ref()?.target()?;
+        let outcome =
+            query_upstream(&rounds.prober.ipam.own_addresses(), target.server(), &target.query)
+                .await?;
+        Some((target.server(), outcome))
     }
 
     async fn run(self: Arc<Self>, ipam: Arc<IpamService>) {
@@ -236,10 +301,12 @@ impl Canary {
             let (started, candidates) = (Instant::now(), rounds.candidates());
             let result = rounds.run(&candidates, &mut peers, &mut verdicts).await;
             let status = result.unwrap_or_else(|reason| {
-                verdicts = Verdicts::default();
+                verdicts.forget_checks();
                 idle_status(reason)
             });
-            rounds.expected.record(&status.results).await;
+            rounds.prober.expected.record(&status.results).await;
+            OptionFuture::from(rounds.dns.as_ref().map(|dns| dns.save())).await;
+            *lock(&self.checksum_hint) = verdicts.find_checksum_hint();
             let found = rounds.find_fragmentation(&peers);
             let is_failing = verdicts.has_losses() || found != last_fragmentation;
             *lock(&self.fragmentation) = found.clone().filter(|_| last_fragmentation.is_some());
@@ -262,14 +329,20 @@ impl Canary {
                 }
                 Some(())
             };
+            let due = verdicts.time_until_due(Instant::now()).max(MIN_PAUSE);
+            let pause = due.min(if is_failing { FAILING_INTERVAL } else { backoff });
+            let new_resolver =
+                OptionFuture::from(rounds.dns.as_ref().map(|dns| dns.changed.notified()));
             tokio::select! {
-                () = sleep(if is_failing { FAILING_INTERVAL } else { backoff }) => {
+                () = sleep(pause) => {
                     backoff = IDLE_INTERVAL.min(backoff * 2);
                     continue;
                 }
                 Ok(()) = host_changes.changed() => verdicts.record_host_change(Instant::now()),
                 Some(()) = peers_change => backoff = INITIAL_INTERVAL,
                 Ok(()) = virtual_ips.changed() => backoff = INITIAL_INTERVAL,
+                Some(()) = new_resolver => {}
+                () = self.reopened.notified() => verdicts.end_backoffs(),
             }
             let earliest = started + MIN_TRIGGER_INTERVAL.min(backoff);
             sleep_until(earliest.max(Instant::now() + MIN_PAUSE).into()).await;
@@ -279,14 +352,6 @@ impl Canary {
 
 fn preferred_sessions(candidates: &[Arc<NodeRecord>]) -> Vec<(NodeId, u64)> {
     candidates.iter().take(plan::MAX_PEERS).map(|it| (it.node, it.incarnation)).collect()
-}
-
-/// Returns true if DNS may be checked. Only an agent in a pod knows that the cluster's Services work on its node.
-fn checks_dns(config: &Config) -> bool {
-    let check =
-        |family| CanaryCheck { path: PodPath::Dns, peer: None, family, protocol: Transport::Udp };
-    config.kubernetes.service_address().is_some()
-        && !Family::ALL.into_iter().all(|family| config.canary_skip.contains(&check(family)))
 }
 
 /// Decodes a frame and a request from another node, for the fuzz target. Returns the frame, encoded again.

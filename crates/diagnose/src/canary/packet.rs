@@ -24,7 +24,7 @@ use weft_proto::Family;
 use weft_proto::api::canary::Transport;
 use weft_proto::names::PROBE_PORT;
 
-use crate::dns_message::{self, QUERY_FLAGS, RESPONSE_FLAG, SERVFAIL};
+use crate::dns_message::{self, QUERY_FLAGS};
 
 /// The flags with which DNS servers answer: with or without authority, and with or without recursion.
 const DNS_ANSWER_FLAGS: [u16; 4] = [0x8500, 0x8580, 0x8100, 0x8180];
@@ -53,7 +53,7 @@ pub(super) enum Method {
     #[default]
     #[serde(skip)]
     Packet,
-    /// The canary asks for the name of this address.
+    /// The canary looks up the API server's name, and requires this address.
     #[serde(skip)]
     Query(IpAddr),
     /// A TCP socket of the host connects.
@@ -127,7 +127,7 @@ impl Probe {
 
     pub(super) fn request(self, source_port: u16, token: u32) -> Packet {
         let format = match (self.method, self.protocol) {
-            (Method::Query(subject), _) => Format::Dns(subject),
+            (Method::Query(_), _) => Format::Dns,
             (_, Transport::Tcp) => Format::Tcp,
             (_, Transport::Udp) => Format::Quic,
         };
@@ -140,8 +140,7 @@ impl Probe {
 pub(super) enum Format {
     Tcp,
     Quic,
-    /// Holds the address whose name a request asks for.
-    Dns(IpAddr),
+    Dns,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,8 +149,6 @@ pub(super) enum Kind {
     Reply,
     /// Aborts a TCP handshake, so that the server's application never sees the connection.
     Reset,
-    /// A DNS server's SERVFAIL.
-    Failure,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,14 +166,14 @@ impl Packet {
         Self { from: self.to, to: self.from, kind, ..self }
     }
 
+    /// Returns the payload. That of a DNS query is only its transaction ID, which the rest of the query follows.
     pub(super) fn udp_payload(self) -> Vec<u8> {
-        let Format::Dns(subject) = self.format else { return self.quic_payload() };
-        let after_id = match self.kind {
-            Kind::Request => dns_message::encode_reverse_query(subject),
-            Kind::Failure => (RESPONSE_FLAG | u16::from(SERVFAIL)).to_be_bytes().into(),
-            Kind::Reply | Kind::Reset => DNS_ANSWER_FLAGS[0].to_be_bytes().into(),
-        };
-        [&(self.token as u16).to_be_bytes()[..], &after_id].concat()
+        let id = (self.token as u16).to_be_bytes();
+        match (self.format, self.kind) {
+            (Format::Dns, Kind::Request) => id.into(),
+            (Format::Dns, _) => [id, DNS_ANSWER_FLAGS[0].to_be_bytes()].concat(),
+            _ => self.quic_payload(),
+        }
     }
 
     fn quic_payload(self) -> Vec<u8> {
@@ -191,13 +188,17 @@ impl Packet {
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
-        self.encode_from(CANARY_MAC)
+        self.encode_from(CANARY_MAC, &[])
     }
 
-    pub(super) fn encode_from(self, source: Mac) -> Vec<u8> {
+    /// `dns_query` is what follows the transaction ID in a DNS query.
+    pub(super) fn encode_from(self, source: Mac, dns_query: &[u8]) -> Vec<u8> {
         let Self { from, to, token, .. } = self;
         if self.format != Format::Tcp {
-            let payload = self.udp_payload();
+            let mut payload = self.udp_payload();
+            if self.format == Format::Dns {
+                payload.extend(dns_query);
+            }
             let len = (UDP_HEADER_LEN + payload.len()) as u16;
             let after_ports = &[&len.to_be_bytes()[..], &[0, 0], &payload].concat();
             return IpPacket { from, to, protocol: IPPROTO_UDP, after_ports }
@@ -206,7 +207,7 @@ impl Packet {
         let (sequence, acknowledgment, flags) = match self.kind {
             Kind::Request => (token, 0, SYN),
             Kind::Reply => (!token, token.wrapping_add(1), SYN | ACK),
-            Kind::Reset | Kind::Failure => (token.wrapping_add(1), 0, RST),
+            Kind::Reset => (token.wrapping_add(1), 0, RST),
         };
         let hop_limit = if is_sink(to) { SINK_HOP_LIMIT } else { DEFAULT_HOP_LIMIT };
         let segment = Segment { from, to, sequence, acknowledgment, flags };
@@ -224,17 +225,19 @@ impl Packet {
             };
             return Some(Self { from, to, format: Format::Tcp, kind, token });
         }
-        let IpPacket { from, to, protocol, after_ports } = IpPacket::decode(frame)?;
-        let payload = after_ports.get(4..).filter(|_| protocol == IPPROTO_UDP)?;
+        let (from, to, payload) = decode_udp(frame)?;
         if let Some((kind, token)) = decode_quic(payload) {
             return Some(Self { from, to, format: Format::Quic, kind, token });
         }
-        let (id, code) =
-            dns_message::decode_response(payload).filter(|_| from.port() == DNS_PORT)?;
-        // NXDOMAIN or REFUSED only shows that the server has no reverse zone.
-        let kind = if code == SERVFAIL { Kind::Failure } else { Kind::Reply };
-        Some(Self { from, to, format: Format::Dns(from.ip()), kind, token: id.into() })
+        let (id, _) = dns_message::decode_response(payload).filter(|_| from.port() == DNS_PORT)?;
+        Some(Self { from, to, format: Format::Dns, kind: Kind::Reply, token: id.into() })
     }
+}
+
+/// Returns the source, the destination and the payload of a UDP datagram.
+pub(super) fn decode_udp(frame: &[u8]) -> Option<(SocketAddr, SocketAddr, &[u8])> {
+    let IpPacket { from, to, protocol, after_ports } = IpPacket::decode(frame)?;
+    Some((from, to, after_ports.get(4..).filter(|_| protocol == IPPROTO_UDP)?))
 }
 
 fn decode_quic(payload: &[u8]) -> Option<(Kind, u32)> {
@@ -257,12 +260,14 @@ mod tests {
         let (method, protocol) = (Method::Query(to.ip()), Transport::Udp);
         let probe = Probe { from: to.ip(), to, protocol, method, needs_snat: false, backend: None };
         let query = probe.request(62_000, 0xbeef);
-        assert_eq!(Packet::decode(&query.encode()), None);
-        for response in [query.response(Kind::Reply), query.response(Kind::Failure)] {
-            assert_eq!(Packet::decode(&response.encode()), Some(response));
-        }
-        for packet in [query, query.response(Kind::Reply)] {
-            let word = be32(&packet.udp_payload()[..4]).unwrap();
+        let (request, reply) = (
+            query.encode_from(CANARY_MAC, &dns_message::encode_query("a").unwrap()),
+            query.response(Kind::Reply),
+        );
+        assert_eq!(Packet::decode(&request), None);
+        assert_eq!(Packet::decode(&reply.encode()), Some(reply));
+        for frame in [request, reply.encode()] {
+            let word = be32(&decode_udp(&frame).unwrap().2[..4]).unwrap();
             assert!(probe.token_fields(0xbeef).contains(&(8, word)));
         }
     }

@@ -71,7 +71,6 @@ mod tests {
             record: Arc::new(NodeRecord::default()),
             canary: Description::default(),
             is_silent: false,
-            listeners: Vec::new(),
         };
         let start = Instant::now();
         let later = start + Duration::from_secs(1);

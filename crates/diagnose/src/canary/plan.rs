@@ -27,8 +27,6 @@ pub(super) struct Peer {
     pub canary: Description,
     /// Whether its agent has stopped responding, which a rule on this host may have caused.
     pub is_silent: bool,
-    /// Where its host accepts transfers during this round.
-    pub listeners: Vec<SocketAddr>,
 }
 
 impl Peer {
@@ -58,10 +56,10 @@ pub(super) struct OwnNode<'a> {
     pub overlay: &'a [IpAddr],
     pub underlay: &'a [IpAddr],
     /// Where the host accepts connections during this round.
-    pub listeners: &'a [SocketAddr],
+    pub listeners: &'a [IpAddr],
     /// The families in which the host has a default route, or has had one.
     pub default_routes: &'a [Family],
-    pub dns: &'a [DnsTarget],
+    pub dns: Option<&'a DnsTarget>,
     /// The virtual IPs' paths, in the families in which the host has a route to the simulated client.
     pub virtual_ips: &'a [VirtualIpPath],
     /// The API server's endpoints on other machines.
@@ -74,7 +72,7 @@ pub(super) struct PlannedCheck {
     pub probe: Probe,
     /// The node whose canary is at the other end, unless it is silent.
     pub peer: Option<NodeId>,
-    /// The session of the agent at the other end, or 0.
+    /// Identifies the target: the session of the agent at the other end, a hash of the DNS target, or 0.
     pub session: u64,
 }
 
@@ -95,14 +93,15 @@ pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<P
     for (own, protocol) in addresses.iter().flat_map(|own| Transport::ALL.map(|it| (*own, it))) {
         let family = Family::of(own);
         let in_family = |all: &[IpAddr]| all.iter().copied().find(|it| Family::of(*it) == family);
-        let dns = dns.iter().find(|it| Family::of(it.server.ip()) == family);
+        let dns = dns.filter(|it| Family::of(it.resolver.server) == family);
         let mut add = |path, peer: Option<&Peer>, from, to: (IpAddr, u16)| {
             let record = peer.map(|peer| &peer.record);
             let name = record.map(|record| record.name.clone());
+            let dns = dns.filter(|_| path == PodPath::Dns);
             let method = match (path, dns) {
                 (PodPath::FromHost, _) => Method::Connect,
                 (PodPath::Offload, _) => Method::Transfer,
-                (PodPath::Dns, Some(dns)) => Method::Query(dns.cluster_ip),
+                (_, Some(dns)) => Method::Query(dns.answer),
                 _ => Method::Packet,
             };
             checks.push(PlannedCheck {
@@ -118,7 +117,10 @@ pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<P
                 peer: peer
                     .filter(|peer| !peer.is_silent && path != PodPath::Egress)
                     .map(|peer| peer.record.node),
-                session: record.map_or(0, |record| record.incarnation),
+                session: record
+                    .map(|it| it.incarnation)
+                    .or(dns.map(DnsTarget::session))
+                    .unwrap_or(0),
             });
         };
         add(PodPath::Local, None, own, (own, PROBE_PORT));
@@ -140,15 +142,18 @@ pub(super) fn plan(config: &Config, node: &OwnNode<'_>, peers: &[Peer]) -> Vec<P
                 if let Some(theirs) = in_family(&peer.canary.addresses) {
                     add(PodPath::FromHost, Some(peer), host, (theirs, PROBE_PORT));
                 }
-                if let Some(to) = peer.listeners.iter().copied().find(is_served) {
-                    add(PodPath::Offload, Some(peer), host, (to.ip(), to.port()));
+                // Without a tunnel, offload is no different from that of the host's own traffic.
+                if let Some(to) =
+                    in_family(&peer.canary.listeners).filter(|_| !config.direct_routing)
+                {
+                    add(PodPath::Offload, Some(peer), host, (to, PROBE_PORT));
                 }
             }
         }
-        if let Some(to) = listeners.iter().copied().find(is_served) {
-            add(PodPath::ToHost, None, own, (to.ip(), to.port()));
+        if let Some(to) = in_family(listeners).filter(|_| protocol == Transport::Tcp) {
+            add(PodPath::ToHost, None, own, (to, PROBE_PORT));
         }
-        if let Some(DnsTarget { server, .. }) = dns.filter(|_| protocol == Transport::Udp) {
+        if let Some(server) = dns.map(DnsTarget::server).filter(|_| protocol == Transport::Udp) {
             add(PodPath::Dns, None, own, (server.ip(), server.port()));
         }
         if let Some(service) = config.kubernetes.service_address().filter(is_served) {
@@ -216,9 +221,9 @@ mod tests {
             canary: Description {
                 addresses: both(32, number),
                 virtual_ip_families: Family::ALL.into(),
+                listeners: both(33, number),
             },
             is_silent: false,
-            listeners: with_port(both(33, number), 63_500),
         };
         let config = Config::parse(&MapEnv::new(settings.iter().copied()), &Flags::new()).unwrap();
         let path = |address| VirtualIpPath {
@@ -230,8 +235,8 @@ mod tests {
             addresses: &both(32, 0),
             overlay: &both(33, 0),
             underlay: &both(0, 0),
-            listeners: &with_port(both(0, 0), 63_500),
-            dns: &Vec::from_iter(with_port(both(96, 10), 53).into_iter().map(DnsTarget::direct)),
+            listeners: &both(0, 0),
+            dns: Some(&DnsTarget::example()),
             default_routes: &Family::ALL,
             virtual_ips: &Vec::from_iter(both(1, 0).into_iter().map(path)),
             api_servers: &with_port(both(0, 9000), 6443),
@@ -242,7 +247,15 @@ mod tests {
     #[test]
     fn the_number_of_checks_does_not_grow_with_the_cluster() {
         let count = |peers| plan_for(peers, &[("KUBERNETES_SERVICE_HOST", "10.96.0.1")]).len();
-        assert_eq!([0, 1, 2, 5000].map(count), [15, 33, 45, 45]);
+        assert_eq!([0, 1, 2, 5000].map(count), [14, 32, 44, 44]);
+    }
+
+    #[test]
+    fn all_probes_go_to_documented_ports() {
+        let checks = plan_for(2, &[("KUBERNETES_SERVICE_HOST", "10.96.0.1")]);
+        let ports =
+            std::collections::BTreeSet::from_iter(checks.iter().map(|it| it.probe.to.port()));
+        assert_eq!(ports, [53, 443, 6443, 6783, PROBE_PORT].into());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Sends probes, for this node and at the request of other nodes.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use weft_mesh::MeshHandle;
 use weft_mesh::net::{PeerNet, Service};
 use weft_overlay::query::{read_json, require_key};
 use weft_proto::Family;
+use weft_proto::api::canary::PodPath;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::names::{CANARY_PORTS, CANARY_RETRY_PORTS, PROBE_PORT, vxlan_mac};
@@ -25,16 +26,16 @@ use weft_proto::wire::v1::Failure;
 
 use super::attempt::{Attempt, wait_for_all};
 use super::endpoint::{Endpoint, Wiring};
+use super::expected::ExpectedChecks;
 use super::explain::Finding;
-use super::host::{Listener, has_route_to};
+use super::host::has_route_to;
+use super::listener::TransferListeners;
 use super::locate::{self, RESEND_INTERVAL};
 use super::loss::{Flow, Response};
 use super::packet::{Method, Probe};
-use super::verdicts::{IDLE_FLOWS, Measurement, Outcome};
+use super::sample::{Flows, IDLE_FLOWS, Measurement, Outcome};
 use crate::tap::Taps;
 
-/// Number of further flows that a probe opens if the first gets no reply.
-const MAX_RETRIES: usize = 2;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for finding out whether a target is able to answer.
 pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,10 +43,6 @@ pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of such requests that a node serves at once.
 pub(super) const MAX_CONCURRENT_REQUESTS: usize = 8;
-/// How long a node listens for a peer's transfers. It is enough for a round and its trace.
-const LISTEN_DURATION: Duration = Duration::from_secs(5);
-/// Maximum number of such requests whose listeners are open at once.
-pub(super) const MAX_LISTEN_REQUESTS: usize = 32;
 /// One probe for each family and protocol.
 const MAX_PROBES_PER_REQUEST: usize = 4;
 
@@ -60,7 +57,7 @@ pub(super) enum Request {
     /// Traces a probe between the two canaries, with this token. The response is a [`Finding`], or
     /// null if the probe got a reply.
     Trace(Probe, u32),
-    /// Opens a TCP listener on each overlay address, for a few seconds. The response lists them.
+    /// Only 0.3.0 sends this, to get listeners on high ports. It gets an error, and then omits its `offload` check.
     Listen,
 }
 
@@ -71,13 +68,16 @@ pub(super) struct Description {
     /// The families in which the canary answers the requester's probes through a virtual IP.
     #[serde(default)]
     pub virtual_ip_families: Vec<Family>,
+    /// The overlay addresses at which the host accepts transfers. Empty before 0.4.0.
+    #[serde(default)]
+    pub listeners: Vec<IpAddr>,
 }
 
 impl Description {
     fn answers(&self, probe: Probe) -> bool {
         match probe.backend {
             Some(_) => self.virtual_ip_families.contains(&Family::of(probe.from)),
-            None if probe.method == Method::Transfer => true,
+            None if probe.method == Method::Transfer => self.listeners.contains(&probe.to.ip()),
             None => self.addresses.contains(&probe.to.ip()),
         }
     }
@@ -92,30 +92,34 @@ pub(super) struct Prober {
     pub dataplane: DataplaneHandle,
     pub taps: Taps,
     pub permits: Semaphore,
-    pub listen_permits: Arc<Semaphore>,
+    pub listeners: TransferListeners,
+    pub expected: ExpectedChecks,
     pub virtual_ips: watch::Receiver<Vec<VirtualIpPath>>,
 }
 
 impl Prober {
-    /// Opens `flow_count` flows of a probe. If one gets no reply, `control` finds out what that means. The control
+    /// Opens the flows of a probe. If one gets no reply, `control` finds out what that means. The control
     /// takes a round trip to the same target, so a reply that is merely late arrives before it ends.
     pub(super) async fn send(
         &self,
         wiring: &Wiring,
-        (probe, flow_count): (Probe, usize),
+        (probe, flows): (Probe, Flows),
         control: BoxFuture<'_, Outcome>,
     ) -> Measurement {
         let socket = &*wiring.socket;
         let start =
             |ports| Attempt::start(socket, probe, socket.next_port(ports), socket.new_token(probe));
-        let mut attempts = Vec::from_iter((0..flow_count).map(|_| start(&CANARY_PORTS)));
-        for _ in 0..MAX_RETRIES {
+        let mut attempts = Vec::from_iter((0..flows.first).map(|_| start(&CANARY_PORTS)));
+        for _ in 0..flows.retries {
             wait_for_all(socket, &mut attempts, RETRY_INTERVAL).await;
             if attempts.iter().any(Attempt::is_answered) {
                 break;
             }
             // Another flow may take another link of a bond, or another endpoint of a Service.
             attempts.push(start(&CANARY_RETRY_PORTS));
+        }
+        if flows.retries == 0 {
+            wait_for_all(socket, &mut attempts, RETRY_INTERVAL).await;
         }
         let mut meaning_of_loss = Outcome::Lost;
         if !attempts.iter().all(Attempt::is_answered) {
@@ -127,7 +131,7 @@ impl Prober {
         if has_loss && (is_untestable || !self.could_receive(wiring, probe).await) {
             meaning_of_loss = Outcome::Inconclusive;
         }
-        let needs_translation = has_loss || flow_count > IDLE_FLOWS;
+        let needs_translation = has_loss || flows.first > IDLE_FLOWS;
         let to_flow = |attempt: &Attempt<'_>| {
             let translation =
                 needs_translation.then(|| socket.read_translation(probe, attempt.port));
@@ -136,7 +140,7 @@ impl Prober {
                 translation: translation.flatten().unwrap_or_default(),
             }
         };
-        let counted = if has_loss && meaning_of_loss != Outcome::Lost { 0 } else { flow_count };
+        let counted = if has_loss && meaning_of_loss != Outcome::Lost { 0 } else { flows.first };
         let is_answered = attempts.iter().any(Attempt::is_answered);
         Measurement {
             outcome: if is_answered { Outcome::Answered } else { meaning_of_loss },
@@ -169,15 +173,15 @@ impl Prober {
         &self,
         wiring: &Wiring,
         peer: NodeId,
-        probes: &[(Probe, usize)],
+        probes: &[(Probe, Flows)],
     ) -> Vec<Measurement> {
         let description = self.describe(peer).boxed().shared();
-        let send = |&(probe, flow_count): &(Probe, usize)| {
+        let send = |&(probe, flows): &(Probe, Flows)| {
             let control = description.clone().map(move |description| match description {
                 Some(it) if it.answers(probe) => Outcome::Lost,
                 _ => Outcome::Inconclusive,
             });
-            self.send(wiring, (probe, flow_count), control.boxed())
+            self.send(wiring, (probe, flows), control.boxed())
         };
         join_all(Vec::from_iter(probes.iter().map(send))).await
     }
@@ -187,17 +191,13 @@ impl Prober {
         self.call(peer, &Request::Describe).await.filter(|it| self.is_plausible(peer, it))
     }
 
-    /// Returns where the peer now accepts transfers. An older agent does not.
-    pub(super) async fn request_listeners(&self, peer: NodeId) -> Vec<SocketAddr> {
-        let mut listeners: Vec<SocketAddr> =
-            self.call(peer, &Request::Listen).await.unwrap_or_default();
-        listeners.retain(|listener| self.is_owner(peer, listener.ip()));
-        listeners
-    }
-
     /// Returns true if the peer owns all addresses in its description.
     pub(super) fn is_plausible(&self, peer: NodeId, description: &Description) -> bool {
-        description.addresses.iter().all(|it| self.is_owner(peer, *it))
+        description
+            .addresses
+            .iter()
+            .chain(&description.listeners)
+            .all(|it| self.is_owner(peer, *it))
     }
 
     pub(super) async fn call<T: DeserializeOwned>(
@@ -205,7 +205,7 @@ impl Prober {
         peer: NodeId,
         request: &Request,
     ) -> Option<T> {
-        let is_quick = matches!(request, Request::Describe | Request::Listen);
+        let is_quick = matches!(request, Request::Describe);
         let timeout = if is_quick { CONTROL_TIMEOUT } else { REQUEST_TIMEOUT };
         let frame = Frame::new(&CanaryQuery { json: serde_json::to_vec(request).ok()? }).ok()?;
         let response = tokio::time::timeout(timeout, self.mesh.call(peer, frame, timeout)).await;
@@ -254,17 +254,12 @@ impl Prober {
             .collect()
     }
 
-    /// Opens listeners that close by themselves, and returns their addresses.
-    fn listen(&self, wiring: &Wiring) -> Result<Vec<SocketAddr>, String> {
-        let permit =
-            self.listen_permits.clone().try_acquire_owned().map_err(|it| it.to_string())?;
-        let listeners = open_listeners(wiring, self.ipam.own_addresses());
-        let addresses = listeners.iter().map(|listener| listener.address).collect();
-        tokio::spawn(async move {
-            tokio::time::sleep(LISTEN_DURATION).await;
-            drop((listeners, permit));
-        });
-        Ok(addresses)
+    /// Returns the addresses at which the host accepts transfers. If its firewall has never admitted `to-host`, it
+    /// would block those too, and might ban their sender.
+    fn prepare_listeners(&self) -> Vec<IpAddr> {
+        let mut addresses = self.ipam.own_addresses();
+        addresses.retain(|address| self.expected.contains(PodPath::ToHost, Family::of(*address)));
+        self.listeners.prepare(addresses)
     }
 
     fn is_owner(&self, node: NodeId, address: IpAddr) -> bool {
@@ -287,13 +282,15 @@ impl Prober {
             Request::Describe if wiring.socket.catch_up() => {
                 let addresses = wiring.addresses.clone();
                 let virtual_ip_families = self.virtual_ip_families(&wiring, peer);
-                serde_json::to_vec(&Description { addresses, virtual_ip_families })
+                let listeners = self.prepare_listeners();
+                serde_json::to_vec(&Description { addresses, virtual_ip_families, listeners })
             }
             Request::Send(probes)
                 if probes.len() <= MAX_PROBES_PER_REQUEST && probes.iter().all(may_send) =>
             {
                 let _permit = acquire_permit()?;
-                let probes = Vec::from_iter(probes.into_iter().map(|probe| (probe, 1)));
+                let probes =
+                    Vec::from_iter(probes.into_iter().map(|probe| (probe, Flows::with_retries(1))));
                 let measurements = self.send_to_peer(&wiring, peer, &probes).await;
                 let outcomes = Vec::from_iter(measurements.into_iter().map(|it| it.outcome));
                 self.repair_if_lost(outcomes.clone().into_iter()).await?;
@@ -307,7 +304,6 @@ impl Prober {
                     &self.trace(&wiring, (probe, token), may_send(&probe), None).await,
                 )
             }
-            Request::Listen => serde_json::to_vec(&self.listen(&wiring)?),
             _ => return Err("the canary is flooded, or does not send such probes".to_owned()),
         };
         json.map_err(|error| error.to_string())
@@ -329,15 +325,6 @@ async fn resend_until_answered(wiring: &Wiring, probe: Probe, token: u32) {
             return;
         }
     }
-}
-
-/// Opens a listener on each of the host's addresses that can have one.
-pub(super) fn open_listeners(
-    wiring: &Wiring,
-    addresses: impl IntoIterator<Item = IpAddr>,
-) -> Vec<Listener> {
-    let open = |address| Listener::open(address, wiring.socket.next_port(&CANARY_RETRY_PORTS));
-    addresses.into_iter().filter_map(open).collect()
 }
 
 /// Serves the requests of other nodes. The reference is weak because the prober owns the mesh.
@@ -366,6 +353,8 @@ impl Service for ProberService {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use super::*;
 
     #[test]

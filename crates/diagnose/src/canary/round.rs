@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use weft_dataplane::{canary_client, sink_address};
 use weft_host::rate_limit::TokenBucket;
 use weft_kube::Kube;
-use weft_kube::services::nat::DNS_PORT;
 use weft_mesh::net::PeerNet;
 use weft_overlay::connect;
 use weft_overlay::monitor::OverlayMonitor;
@@ -17,15 +16,16 @@ use weft_proto::api::Reason;
 use weft_proto::api::canary::{CanaryCheck, CanaryStatus, CheckState, PodPath, Transport};
 use weft_proto::wire::v1::{CANARY_CAPABILITY, NodeRecord};
 
-use super::dns::{ClusterDns, DnsTarget};
-use super::expected::ExpectedChecks;
+use super::dns::ClusterDns;
 use super::fragmentation::{self, Fragmentation};
 use super::host::has_route_to;
+use super::listener::Listener;
 use super::loss::{Flow, LossWindow};
 use super::peers::RecentPeers;
 use super::plan::{MAX_PEERS, OwnNode, Peer, plan};
-use super::prober::{Prober, open_listeners};
-use super::verdicts::{Outcome, Sample, Verdicts};
+use super::prober::Prober;
+use super::sample::{Outcome, Sample};
+use super::verdicts::Verdicts;
 
 /// Maximum number of nodes that are asked for their canary. Some may be busy, or have it off.
 const MAX_CANDIDATES: usize = 8;
@@ -41,8 +41,8 @@ pub(super) struct Rounds {
     pub monitor: Arc<OverlayMonitor>,
     pub kube: Option<Kube>,
     pub api_check: Mutex<ApiCheck>,
-    pub dns: ClusterDns,
-    pub expected: ExpectedChecks,
+    /// `None` if DNS is not checked.
+    pub dns: Option<Arc<ClusterDns>>,
 }
 
 impl Rounds {
@@ -68,10 +68,16 @@ impl Rounds {
         recent: &mut RecentPeers,
         verdicts: &mut Verdicts,
     ) -> Result<CanaryStatus, String> {
-        let wiring = self.prober.endpoint.wiring().await?;
         let asked_at = Instant::now();
-        let (responding, ()) =
-            tokio::join!(self.find_peers(candidates, recent), self.dns.refresh_if_due());
+        let probes_servers = verdicts.start_round(asked_at);
+        let wiring = self.prober.endpoint.wiring().await?;
+        let has_dns_passed =
+            Family::ALL.into_iter().any(|it| self.prober.expected.contains(PodPath::Dns, it));
+        let select_dns =
+            self.dns.as_ref().map(|dns| dns.select_target(probes_servers, has_dns_passed));
+        let (responding, dns) =
+            tokio::join!(self.find_peers(candidates, recent), OptionFuture::from(select_dns));
+        let dns = dns.flatten().inspect(|target| wiring.socket.set_dns_query(&target.query));
         let is_member = |peer: &Peer| self.prober.is_plausible(peer.record.node, &peer.canary);
         let peers = recent.select(responding, is_member, verdicts, asked_at);
         let (overlay, underlay) =
@@ -80,9 +86,11 @@ impl Rounds {
         let host_address =
             |family| underlay.iter().chain(&overlay).copied().find(|it| Family::of(*it) == family);
         let families = Vec::from_iter(wiring.addresses.iter().map(|address| Family::of(*address)));
-        let listeners = open_listeners(&wiring, families.iter().copied().filter_map(host_address));
+        // These listeners close with the round, because other machines can reach an underlay address.
+        let host_addresses = families.iter().copied().filter_map(host_address);
+        let listeners = Vec::from_iter(host_addresses.flat_map(Listener::open));
         let has_default_route = |family: &Family| {
-            self.expected.contains(PodPath::DefaultRoute, *family)
+            self.prober.expected.contains(PodPath::DefaultRoute, *family)
                 || has_route_to(sink_address(*family).ip())
         };
         let mut virtual_ips = self.prober.virtual_ips.borrow().clone();
@@ -93,7 +101,7 @@ impl Rounds {
             underlay: &underlay,
             listeners: &Vec::from_iter(listeners.iter().map(|listener| listener.address)),
             default_routes: &Vec::from_iter(families.iter().copied().filter(has_default_route)),
-            dns: &self.dns_targets(),
+            dns: dns.as_ref(),
             virtual_ips: &virtual_ips,
             api_servers: &self.remote_api_servers(),
         };
@@ -101,7 +109,7 @@ impl Rounds {
         if checks.is_empty() {
             return Err("CANARY_SKIP exempts all of its paths".to_owned());
         }
-        verdicts.defer_untestable(checks.iter().map(|it| (&it.check, it.session)), asked_at);
+        verdicts.defer(checks.iter().map(|it| (&it.check, it.session)), asked_at);
         checks.retain(|planned| !verdicts.is_deferred(&planned.check));
         let paths = checks.chunk_by(|a, b| (a.check.path, a.peer) == (b.check.path, b.peer));
         let measurements = Vec::from_iter(paths.map(|path| self.measure(&wiring, path, verdicts)));
@@ -120,17 +128,13 @@ impl Rounds {
         for result in results.iter_mut().filter(|result| result.state == CheckState::Lossy) {
             result.location = self.explain_partial_loss(result, verdicts.window(&result.check));
         }
-        Ok(CanaryStatus { addresses: wiring.addresses, idle_reason: None, results })
-    }
-
-    /// Returns the DNS servers. If the Service is gone, a placeholder keeps each expected check in the plan.
-    fn dns_targets(&self) -> Vec<DnsTarget> {
-        if !self.dns.is_absent() {
-            return self.dns.targets();
+        let is_dns_verified = samples
+            .iter()
+            .any(|it| (it.check.path, it.measurement.outcome) == (PodPath::Dns, Outcome::Answered));
+        if let Some((known, target)) = self.dns.as_ref().zip(dns).filter(|_| is_dns_verified) {
+            known.record_verified(target);
         }
-        let expected =
-            Family::ALL.into_iter().filter(|it| self.expected.contains(PodPath::Dns, *it));
-        expected.map(|family| DnsTarget::direct((family.unspecified(), DNS_PORT).into())).collect()
+        Ok(CanaryStatus { addresses: wiring.addresses, idle_reason: None, results })
     }
 
     /// Measures whether full-size packets to the first peer are fragmented.
@@ -174,7 +178,6 @@ impl Rounds {
                 canary: self.prober.describe(record.node).await?,
                 record,
                 is_silent: false,
-                listeners: Vec::new(),
             })
         };
         let mut peers = Vec::new();
@@ -183,12 +186,6 @@ impl Rounds {
                 let descriptions = Vec::from_iter(group.iter().cloned().map(describe));
                 peers.extend(join_all(descriptions).await.into_iter().flatten());
             }
-        }
-        // Without a tunnel, offload is no different from that of the host's own traffic.
-        let checks_offload = !self.prober.config.direct_routing
-            && !Family::ALL.into_iter().all(|family| self.is_exempt(PodPath::Offload, family));
-        if let Some(first) = peers.first_mut().filter(|_| checks_offload) {
-            first.listeners = self.prober.request_listeners(first.record.node).await;
         }
         peers
     }

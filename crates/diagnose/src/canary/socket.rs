@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -13,6 +13,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 use weft_dataplane::canary_link::CANARY_MAC;
 use weft_dataplane::read_sink;
+use weft_dns::Answer;
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
 use weft_netlink::conntrack::{self, Entry, Tuple};
@@ -21,7 +22,8 @@ use weft_netlink::socket::NetlinkSocket;
 use weft_proto::names::PROBE_PORT;
 
 use super::loss::{Response, Translation};
-use super::packet::{Format, Kind, Method, Packet, Probe};
+use super::packet::{Format, Kind, Method, Packet, Probe, decode_udp};
+use crate::dns_message::{ResponseCode, decode_response};
 use crate::tap::open_netfilter;
 
 /// The socket reads one frame per this interval on average, because any pod can send to it.
@@ -33,8 +35,8 @@ const FLOOD_PAUSE: Duration = Duration::from_millis(100);
 const FLOOD_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The interval at which a sink's set is read. The kernel does not announce new elements.
 const SINK_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The part of a frame that holds the headers and the token.
-pub(super) const SNAPSHOT_LEN: usize = 128;
+/// Enough for the headers, and for a DNS response of 512 bytes.
+pub(super) const SNAPSHOT_LEN: usize = 576;
 
 pub(super) struct CanarySocket {
     pub link: u32,
@@ -44,13 +46,20 @@ pub(super) struct CanarySocket {
     state: Mutex<State>,
 }
 
-/// Passes on the kind of a reply and the time of its arrival.
-type ReplySender = oneshot::Sender<(Kind, Instant)>;
+/// A probe that waits for its reply.
+struct Pending {
+    probe: Probe,
+    sent_at: Instant,
+    /// The first reply takes it.
+    waiter: Option<oneshot::Sender<Response>>,
+}
 
 struct State {
     netfilter: NetlinkSocket,
-    /// The probes in progress, by token. The sender is taken by the first reply.
-    pending: BTreeMap<u32, (Probe, Option<ReplySender>)>,
+    /// The probes in progress, by token.
+    pending: BTreeMap<u32, Pending>,
+    /// What follows the transaction ID in a DNS query.
+    dns_query: Vec<u8>,
     rate_limit: TokenBucket,
     flooded_at: Option<Instant>,
 }
@@ -61,9 +70,9 @@ impl CanarySocket {
         let socket = PacketSocket::open_unfiltered(link)?;
         // SAFETY: the socket owns its descriptor, and neither changes nor closes it before it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE)? };
-        let (pending, rate_limit, flooded_at) = Default::default();
-        let state =
-            Mutex::new(State { netfilter: open_netfilter()?, pending, rate_limit, flooded_at });
+        let (pending, dns_query, rate_limit, flooded_at) = Default::default();
+        let netfilter = open_netfilter()?;
+        let state = Mutex::new(State { netfilter, pending, dns_query, rate_limit, flooded_at });
         Ok(Self { link, socket, flow_count: rand::random::<u16>().into(), state })
     }
 
@@ -88,7 +97,7 @@ impl CanarySocket {
     fn drain(&self) -> bool {
         let (mut state, now, mut buffer) = (lock(&self.state), Instant::now(), [0; SNAPSHOT_LEN]);
         while let Some(frame) = self.socket.get_ref().receive(&mut buffer) {
-            if let Some(response) = Packet::decode(frame).and_then(|packet| state.handle(packet)) {
+            if let Some(response) = state.handle(frame) {
                 self.send(&response.encode());
             }
             if state.rate_limit.take(FRAME_INTERVAL, MAX_FRAME_BURST, now).is_err() {
@@ -102,6 +111,11 @@ impl CanarySocket {
     /// A packet that cannot be sent counts as lost.
     fn send(&self, frame: &[u8]) {
         let _ = self.socket.get_ref().send(frame);
+    }
+
+    /// Sets the question of all later DNS probes.
+    pub(super) fn set_dns_query(&self, query: &[u8]) {
+        query.clone_into(&mut lock(&self.state).dns_query);
     }
 
     /// Returns the next of these source ports.
@@ -132,18 +146,21 @@ impl CanarySocket {
         token: u32,
     ) -> impl Future<Output = Response> + '_ {
         self.delete_earlier_entry(probe, port);
-        let (sender, reply) = oneshot::channel();
-        lock(&self.state).pending.insert(token, (probe, Some(sender)));
-        let (pending, sent_at) = (PendingToken { socket: self, token }, Instant::now());
-        self.send(&probe.request(port, token).encode_from(probe.backend.unwrap_or(CANARY_MAC)));
+        let ((sender, reply), sent_at) = (oneshot::channel(), Instant::now());
+        let frame = {
+            let mut state = lock(&self.state);
+            state.pending.insert(token, Pending { probe, sent_at, waiter: Some(sender) });
+            probe
+                .request(port, token)
+                .encode_from(probe.backend.unwrap_or(CANARY_MAC), &state.dns_query)
+        };
+        let pending = PendingToken { socket: self, token };
+        self.send(&frame);
         async move {
             let _pending = pending;
             tokio::select! {
                 biased;
-                Ok((kind, at)) = reply => match kind {
-                    Kind::Failure => Response::ServerFailure,
-                    _ => Response::Answered(at - sent_at),
-                },
+                Ok(response) = reply => response,
                 () = self.wait_for_sink(probe, port) => Response::Answered(sent_at.elapsed()),
             }
         }
@@ -196,21 +213,34 @@ impl Drop for PendingToken<'_> {
 }
 
 impl State {
-    /// Returns the response to a packet, if it needs one.
-    fn handle(&mut self, packet: Packet) -> Option<Packet> {
+    /// Returns the response to a frame, if it needs one.
+    fn handle(&mut self, frame: &[u8]) -> Option<Packet> {
+        let packet = Packet::decode(frame)?;
         if packet.kind == Kind::Request {
             return (packet.to.port() == PROBE_PORT).then(|| packet.response(Kind::Reply));
         }
         // A pod would not accept a reply from another address either.
-        let (probe, waiter) =
-            self.pending.get_mut(&packet.token).filter(|it| it.0.to == packet.from)?;
+        let Pending { probe, sent_at, waiter } =
+            self.pending.get_mut(&packet.token).filter(|it| it.probe.to == packet.from)?;
         let request = Tuple::new(probe.protocol_number(), packet.to, packet.from);
         let is_valid = !probe.needs_snat || has_snat(&mut self.netfilter, request);
         if let Some(waiter) = waiter.take_if(|_| is_valid) {
-            let _ = waiter.send((packet.kind, Instant::now()));
+            let error = match probe.method {
+                Method::Query(expected) => find_dns_error(frame, expected),
+                _ => None,
+            };
+            let _ = waiter
+                .send(error.map_or(Response::Answered(sent_at.elapsed()), Response::Unresolved));
         }
         (packet.format == Format::Tcp).then(|| packet.response(Kind::Reset))
     }
+}
+
+/// Returns the response code of a DNS response that lacks the `expected` address.
+fn find_dns_error(frame: &[u8], expected: IpAddr) -> Option<ResponseCode> {
+    let (_, _, message) = decode_udp(frame)?;
+    let (_, code) = decode_response(message)?;
+    Answer::parse(message).iter().all(|it| !it.addresses.contains(&expected)).then_some(code)
 }
 
 /// Returns true unless conntrack shows that the flow has kept its source address.

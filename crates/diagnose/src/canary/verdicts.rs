@@ -4,191 +4,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
 use weft_host::debug_log;
-use weft_proto::api::canary::{
-    Attempts, CanaryCheck, CanaryResult, CheckState, LossLocation, PodPath,
-};
+use weft_proto::api::canary::{CanaryCheck, CanaryResult, CheckState, PodPath};
 
-use super::explain::{Evidence, Finding};
-use super::loss::{Flow, LossWindow, MIN_FLOWS};
+use super::budget::ServerBudget;
+use super::explain::Finding;
+use super::history::{History, Trace, counts_attempts};
+use super::loss::{LossWindow, MIN_RATED_LOSSES, RATED_FLOWS};
+use super::sample::{Flows, IDLE_FLOWS, Measurement, Need, Outcome, Sample};
 
-/// Number of flows that a check opens in a round while all are answered.
-pub(super) const IDLE_FLOWS: usize = 2;
-/// The same after some were lost.
+/// Number of flows that a check opens in a round after some were lost.
 const SUSPECT_FLOWS: usize = 6;
-/// Number of consecutive rounds in which a check must lose all its flows.
-const MIN_LOST_ROUNDS: u32 = 3;
-/// Number of consecutive rounds without a result after which a failure is no longer reported.
-const MAX_INCONCLUSIVE_ROUNDS: u32 = 3;
-/// How long a check that has never passed must fail. The routes or the tunnel may still be missing.
-const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// The same for the Service, because kube-proxy may start later than the agent.
-const SERVICE_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// How long a loss must last that the cluster or the host often ends by itself: the DNS pods are being
-/// replaced, or DHCP renews a route.
-const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// The same for DNS that has never answered. Its pods can start only after the agent.
-const DNS_GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// How many flows of a single round confirm that a check is still lossy.
+const MIN_CONFIRMING_LOSSES: usize = 2;
 /// Minimum age at which a failure is traced again, if this host has changed since.
 const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(10);
 /// Age at which a failure is traced again in any case.
 const MAX_TRACE_INTERVAL: Duration = Duration::from_secs(300);
-/// The longest pause between the probes of a target that does not answer the host either.
-const MAX_UNTESTABLE_BACKOFF: Duration = Duration::from_secs(300);
-
-/// The outcome of a check in one round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Outcome {
-    Answered,
-    /// No flow was answered, although the target was able to answer.
-    Lost,
-    /// The host's own packets to the target are lost too: a firewall between the nodes closes the port, the
-    /// peer is silent, or `DataPath` reports the tunnel. This is a failure only if a trace finds where a node
-    /// loses the probe.
-    HostAlsoFails,
-    /// The target may have been unable to answer.
-    Inconclusive,
-}
-
-/// What the flows of a check have shown in one round.
-#[derive(Debug, Clone)]
-pub(super) struct Measurement {
-    pub outcome: Outcome,
-    /// The first attempts, unless some were lost and the target may have been unable to answer.
-    pub flows: Vec<Flow>,
-}
-
-impl From<Outcome> for Measurement {
-    fn from(outcome: Outcome) -> Self {
-        Self { outcome, flows: Vec::new() }
-    }
-}
-
-#[derive(Debug, Clone)]
-pub(super) struct Sample {
-    pub check: CanaryCheck,
-    /// The session of the peer's agent, or 0 if the check has no peer.
-    pub session: u64,
-    pub measurement: Measurement,
-    /// Why all flows are lost, if that is known without a trace.
-    pub cause: Option<LossLocation>,
-}
-
-#[derive(Debug, Clone)]
-struct Trace {
-    /// The check whose packet was traced. The checks that failed with it share its trace.
-    traced_check: CanaryCheck,
-    finding: Finding,
-    at: Instant,
-}
-
-#[derive(Debug, Clone)]
-struct History {
-    session: u64,
-    has_passed: bool,
-    outcome: Outcome,
-    /// When the current series of lost rounds began, and its length.
-    losses: Option<(Instant, u32)>,
-    inconclusive_rounds: u32,
-    trace: Option<Trace>,
-    /// When the last outcome was recorded.
-    recorded_at: Option<Instant>,
-    /// The last [`Sample::cause`] of a loss.
-    cause: Option<LossLocation>,
-    window: LossWindow,
-}
-
-impl History {
-    fn new(Sample { session, measurement, .. }: &Sample) -> Self {
-        Self {
-            session: *session,
-            has_passed: false,
-            outcome: measurement.outcome,
-            losses: None,
-            inconclusive_rounds: 0,
-            trace: None,
-            recorded_at: None,
-            cause: None,
-            window: LossWindow::default(),
-        }
-    }
-
-    fn state(&self) -> CheckState {
-        match (self.outcome, self.trace.as_ref().map(|trace| trace.finding.evidence)) {
-            (_, None) if self.window.is_lossy() => CheckState::Lossy,
-            (Outcome::Answered, _) => CheckState::Verified,
-            (Outcome::Lost, None) => CheckState::Retrying,
-            (Outcome::Lost, Some(_)) | (_, Some(Evidence::Node | Evidence::Rule)) => {
-                CheckState::Failing
-            }
-            _ => CheckState::Untested,
-        }
-    }
-
-    fn is_confirming(&self) -> bool {
-        self.losses.is_some() && self.trace.is_none()
-    }
-
-    /// Records why all flows are lost. Earlier partial loss then no longer matters.
-    fn set_trace(&mut self, trace: Trace) {
-        self.trace = Some(trace);
-        self.window = LossWindow::default();
-    }
-
-    /// Returns true if a loss of this check has a grace period although the check has passed.
-    fn may_recover(&self, check: &CanaryCheck) -> bool {
-        check.path == PodPath::Dns || self.cause.is_some()
-    }
-
-    fn attempts(&self, check: &CanaryCheck) -> Option<Attempts> {
-        if self.state() != CheckState::Failing {
-            return self.window.attempts();
-        }
-        let (_, rounds) = self.losses.filter(|_| counts_attempts(check.path))?;
-        Some(Attempts { sent: rounds, lost: rounds, rtt_us: None })
-    }
-
-    /// Returns when the next probe is due, if a trace has confirmed that the target cannot be tested. Each
-    /// pause is as long as the losses have lasted, so the pauses double.
-    fn backoff_end(&self) -> Option<Instant> {
-        let is_untestable = self.state() == CheckState::Untested && self.trace.is_some();
-        let ((since, _), last) = self.losses.zip(self.recorded_at).filter(|_| is_untestable)?;
-        Some(last + MAX_UNTESTABLE_BACKOFF.min(last - since))
-    }
-
-    fn record(&mut self, outcome: Outcome, now: Instant) {
-        self.recorded_at = Some(now);
-        let is_failing = self.state() == CheckState::Failing;
-        let is_lost = matches!(outcome, Outcome::Lost | Outcome::HostAlsoFails);
-        self.inconclusive_rounds = if is_failing && outcome == Outcome::Inconclusive {
-            self.inconclusive_rounds + 1
-        } else {
-            0
-        };
-        if (1..MAX_INCONCLUSIVE_ROUNDS).contains(&self.inconclusive_rounds) {
-            return;
-        }
-        if !is_lost || outcome != self.outcome && !is_failing {
-            self.losses = None;
-            self.trace = None;
-        }
-        if is_lost {
-            let (_, count) = self.losses.get_or_insert((now, 0));
-            *count = count.saturating_add(1);
-        }
-        self.has_passed |= outcome == Outcome::Answered;
-        self.outcome = outcome;
-    }
-}
-
-/// Returns false for the paths whose probes get no reply, are sent by the peer, or measure loss themselves.
-fn counts_attempts(path: PodPath) -> bool {
-    ![PodPath::FromNode, PodPath::Offload, PodPath::DefaultRoute, PodPath::VirtualIp]
-        .contains(&path)
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
     checks: BTreeMap<CanaryCheck, History>,
@@ -197,30 +29,60 @@ pub(super) struct Verdicts {
     host_changed_at: Option<Instant>,
     /// Whether one lost round is a failure.
     is_single_round: bool,
-    /// The checks whose loss rate a single round measures.
-    rated: BTreeSet<CanaryCheck>,
+    /// The checks whose loss rate a single round measures, each with the number of losses that make it lossy.
+    rated: BTreeMap<CanaryCheck, usize>,
+    budget: ServerBudget,
+    /// How many flows each passing check of a shared server opens in the current round.
+    server_flows: usize,
+}
+
+/// Returns true if all nodes send this check's probes to the same few servers.
+fn has_shared_server(check: &CanaryCheck) -> bool {
+    [PodPath::Service, PodPath::Dns, PodPath::Egress].contains(&check.path) && check.peer.is_none()
 }
 
 impl Verdicts {
     /// `known` has earlier results. The round measures a loss rate where NAT chooses among endpoints or ports,
     /// but not on a closed port, whose firewall might ban this node.
     pub(super) fn for_single_round(known: &[CanaryResult]) -> Self {
-        let is_rated = |result: &&CanaryResult| {
-            [PodPath::Service, PodPath::Dns, PodPath::Egress].contains(&result.check.path)
-                && [CheckState::Verified, CheckState::Lossy].contains(&result.state)
+        let rate = |result: &CanaryResult| {
+            let min_losses = match (result.check.path, result.state) {
+                (PodPath::Service | PodPath::Dns | PodPath::Egress, CheckState::Verified) => {
+                    MIN_RATED_LOSSES
+                }
+                (PodPath::Service | PodPath::Dns | PodPath::Egress, CheckState::Lossy) => {
+                    MIN_CONFIRMING_LOSSES
+                }
+                _ => return None,
+            };
+            Some((result.check.clone(), min_losses))
         };
-        let rated = known.iter().filter(is_rated).map(|result| result.check.clone()).collect();
-        Self { is_single_round: true, rated, ..Self::default() }
+        Self {
+            is_single_round: true,
+            rated: known.iter().filter_map(rate).collect(),
+            ..Self::default()
+        }
     }
 
-    /// Returns how many flows a check opens in the next round.
-    pub(super) fn flow_count(&self, check: &CanaryCheck) -> usize {
-        match self.checks.get(check).filter(|_| counts_attempts(check.path)) {
-            None if self.rated.contains(check) => MIN_FLOWS,
-            Some(history) if history.window.is_suspect() => SUSPECT_FLOWS,
-            Some(history) if history.outcome == Outcome::Answered => IDLE_FLOWS,
-            _ => 1,
+    /// Starts a round. Returns true if it probes the shared servers.
+    pub(super) fn start_round(&mut self, now: Instant) -> bool {
+        self.server_flows = self.budget.take_flows(now);
+        self.server_flows > 0
+    }
+
+    /// Returns how many flows a check opens in the current round.
+    pub(super) fn flows(&self, check: &CanaryCheck, need: Need) -> Flows {
+        if need == Need::Optional && !self.is_single_round {
+            return Flows::SINGLE;
         }
+        Flows::with_retries(match self.checks.get(check).filter(|_| counts_attempts(check.path)) {
+            None if self.rated.contains_key(check) => RATED_FLOWS,
+            Some(history) if history.window.is_suspect() => SUSPECT_FLOWS,
+            Some(history) if history.outcome != Outcome::Answered => 1,
+            Some(_) if has_shared_server(check) => self.server_flows.max(1),
+            Some(_) => IDLE_FLOWS,
+            None => 1,
+        })
     }
 
     /// Returns a check's recent first attempts.
@@ -228,18 +90,40 @@ impl Verdicts {
         self.checks.get(check).map(|history| &history.window)
     }
 
-    /// Decides which of a round's checks are skipped, because their backoff has not ended. Each comes with
-    /// its [`Sample::session`]. Only `egress` has a backoff, because other machines' firewalls see its probes.
-    pub(super) fn defer_untestable<'a>(
+    /// Decides which of a round's checks are skipped, because their backoff has not ended or their server's budget
+    /// is used up. Each comes with its [`Sample::session`].
+    pub(super) fn defer<'a>(
         &mut self,
         planned: impl Iterator<Item = (&'a CanaryCheck, u64)>,
         now: Instant,
     ) {
-        let is_in_backoff = |(check, session): &(&CanaryCheck, u64)| {
-            let history = self.checks.get(check).filter(|it| it.session == *session);
-            check.path == PodPath::Egress && history.and_then(History::backoff_end) > Some(now)
+        let is_deferred = |(check, session): &(&CanaryCheck, u64)| {
+            self.checks.get(check).filter(|it| it.session == *session).is_some_and(|history| {
+                let is_passing =
+                    history.outcome == Outcome::Answered && !history.window.is_suspect();
+                history.backoff_end(check) > Some(now)
+                    || is_passing && has_shared_server(check) && self.server_flows == 0
+            })
         };
-        self.deferred = planned.filter(is_in_backoff).map(|(check, _)| check.clone()).collect();
+        self.deferred = planned.filter(is_deferred).map(|(check, _)| check.clone()).collect();
+    }
+
+    /// Returns the time until a deferred check needs a round: a shared server's, or one that has no verdict yet.
+    pub(super) fn time_until_due(&self, now: Instant) -> Duration {
+        let untraced = self.checks.iter().filter(|(_, history)| history.trace.is_none());
+        let backoff_ends = untraced.filter_map(|(check, history)| history.backoff_end(check));
+        backoff_ends
+            .map(|end| end.saturating_duration_since(now))
+            .fold(self.budget.time_until_due(now), Ord::min)
+    }
+
+    pub(super) fn forget_checks(&mut self) {
+        self.checks.clear();
+    }
+
+    /// Forgets the checks that are in backoff, so that the next round probes them.
+    pub(super) fn end_backoffs(&mut self) {
+        self.checks.retain(|check, history| history.backoff_end(check).is_none());
     }
 
     pub(super) fn is_deferred(&self, check: &CanaryCheck) -> bool {
@@ -248,6 +132,7 @@ impl Verdicts {
 
     /// Records a round, and forgets the checks that were not part of it, unless they are deferred or failing.
     pub(super) fn record(&mut self, samples: impl IntoIterator<Item = Sample>, now: Instant) {
+        let was_failing = self.is_failing();
         let mut previous = std::mem::take(&mut self.checks);
         self.checks.extend(self.deferred.iter().filter_map(|check| previous.remove_entry(check)));
         for sample in samples {
@@ -256,9 +141,15 @@ impl Verdicts {
             let previous_outcome = history.outcome;
             let Measurement { outcome, mut flows } = sample.measurement;
             history.record(outcome, now);
+            history.need = sample.need;
             flows.retain(|_| outcome == Outcome::Answered && counts_attempts(sample.check.path));
-            history.window.record(flows, self.is_single_round, now);
-            self.record_cause(&sample.check, &mut history, sample.cause, now);
+            match self.rated.get(&sample.check) {
+                Some(min_losses) => history.window.record_single_round(flows, *min_losses, now),
+                None => history.window.record(flows, now),
+            }
+            if history.inconclusive_rounds == 0 {
+                self.record_cause(&sample.check, &mut history, sample.cause, now);
+            }
             if history.outcome != previous_outcome {
                 tracing::debug!(
                     check = %sample.check,
@@ -273,6 +164,15 @@ impl Verdicts {
         previous.values_mut().for_each(|history| history.record(Outcome::Inconclusive, now));
         self.checks
             .extend(previous.into_iter().filter(|(_, it)| it.state() == CheckState::Failing));
+        if was_failing && !self.is_failing() {
+            // The outage may have made other paths look closed.
+            self.end_backoffs();
+            self.budget.refill();
+        }
+    }
+
+    fn is_failing(&self) -> bool {
+        self.checks.values().any(|history| history.state() == CheckState::Failing)
     }
 
     /// Lets a known cause take the place of a trace.
@@ -280,24 +180,24 @@ impl Verdicts {
         &self,
         check: &CanaryCheck,
         history: &mut History,
-        cause: Option<LossLocation>,
+        cause: Option<Finding>,
         now: Instant,
     ) {
-        if std::mem::replace(&mut history.cause, cause.clone()).is_some()
+        if std::mem::replace(&mut history.has_cause, cause.is_some())
             && history.outcome == Outcome::Lost
         {
             history.trace = None;
         }
-        if let Some(location) = cause
+        if let Some(finding) = cause
             && (history.state() == CheckState::Failing || self.needs_trace(check, history, now))
         {
-            let finding = Finding { evidence: Evidence::Node, location };
             history.set_trace(Trace { traced_check: check.clone(), finding, at: now });
         }
     }
 
     pub(super) fn record_host_change(&mut self, now: Instant) {
         self.host_changed_at = Some(now);
+        self.budget.record_change(now);
     }
 
     pub(super) fn has_host_changed_since(&self, time: Instant) -> bool {
@@ -311,24 +211,16 @@ impl Verdicts {
     }
 
     fn needs_trace(&self, check: &CanaryCheck, history: &History, now: Instant) -> bool {
-        let Some((since, count)) = history.losses.filter(|_| history.inconclusive_rounds == 0)
-        else {
+        if !history.is_losing() || history.inconclusive_rounds > 0 || self.is_deferred(check) {
             return false;
-        };
+        }
         let Some(Trace { traced_check, at, .. }) = &history.trace else {
-            let grace_period = match check.path {
-                PodPath::Dns if !history.has_passed => DNS_GRACE_PERIOD,
-                _ if history.may_recover(check) => RECOVERY_GRACE_PERIOD,
-                _ if history.has_passed => Duration::ZERO,
-                PodPath::Service => SERVICE_GRACE_PERIOD,
-                _ => STARTUP_GRACE_PERIOD,
-            };
-            return self.is_single_round || count >= MIN_LOST_ROUNDS && now >= since + grace_period;
+            return self.is_single_round || history.is_confirmed(check, now);
         };
         let is_failing = |history: &History| history.state() == CheckState::Failing;
         let has_changed = self.has_host_changed_since(*at);
         if !is_failing(history) {
-            return has_changed && now >= *at + MAX_TRACE_INTERVAL && !self.is_deferred(check);
+            return has_changed && now >= *at + MAX_TRACE_INTERVAL;
         }
         let max_age = if has_changed { MIN_TRACE_INTERVAL } else { MAX_TRACE_INTERVAL };
         now >= *at + max_age || !self.checks.get(traced_check).is_some_and(is_failing)
@@ -337,11 +229,15 @@ impl Verdicts {
     /// Returns the checks that need a trace and can share that of the first one.
     pub(super) fn due_for_trace(&self, now: Instant) -> Vec<CanaryCheck> {
         let due = self.checks.iter().filter(|(check, it)| self.needs_trace(check, it, now));
-        // With `HostAlsoFails`, the trace decides the verdict, so only the checks of one tunnel share it.
+        // With `HostAlsoFails`, the trace decides the verdict, so only the checks of one tunnel share it. A path
+        // that may be closed needs its own trace too, and comes last.
         let group = |(check, history): (&CanaryCheck, &History)| {
             let target =
                 (check.peer.clone(), (check.path == PodPath::Egress).then(|| check.labels()));
-            (history.outcome == Outcome::HostAlsoFails).then_some(target)
+            (
+                (history.need != Need::Required).then_some(check.path),
+                (history.outcome == Outcome::HostAlsoFails).then_some(target),
+            )
         };
         let first = due.clone().map(group).min();
         due.filter(|it| Some(group(*it)) == first).map(|(check, _)| check.clone()).collect()
@@ -375,23 +271,37 @@ impl Verdicts {
 
     /// Returns true if a check fails, or has recently lost a flow.
     pub(super) fn has_losses(&self) -> bool {
-        let has_losses = |it: &History| it.is_confirming() || it.window.is_suspect();
-        self.checks.values().any(|it| it.state() == CheckState::Failing || has_losses(it))
+        self.is_failing()
+            || self.checks.values().any(|it| it.is_confirming() || it.window.is_suspect())
+    }
+
+    /// Returns the remedy, if `offload` fails because of a checksum.
+    pub(super) fn find_checksum_hint(&self) -> Option<String> {
+        let failing = self.checks.iter().filter(|(check, history)| {
+            check.path == PodPath::Offload && history.state() == CheckState::Failing
+        });
+        let mut findings =
+            failing.filter_map(|(_, history)| Some(&history.trace.as_ref()?.finding));
+        findings.find(|it| it.suspects_checksum).map(|it| it.location.hint.clone())
     }
 
     pub(super) fn results(&self) -> Vec<CanaryResult> {
         let result = |(check, history): (&CanaryCheck, &History)| {
             let state = history.state();
-            let trace = history
-                .trace
-                .as_ref()
-                .filter(|it| it.traced_check == *check && state == CheckState::Failing);
+            // A single round has time for only one trace.
+            let closed = history.is_closed()
+                || self.is_single_round
+                    && history.need == Need::Optional
+                    && history.outcome == Outcome::Lost;
+            let trace = history.trace.as_ref().filter(|it| it.traced_check == *check);
+            let trace = trace.filter(|_| closed || state == CheckState::Failing);
             let location = trace.map(|trace| trace.finding.location.clone());
             CanaryResult {
                 check: check.clone(),
                 state,
                 location,
                 attempts: history.attempts(check),
+                closed,
             }
         };
         self.checks.iter().map(result).collect()
@@ -403,6 +313,7 @@ mod tests {
     use weft_proto::Family;
     use weft_proto::api::canary::Transport;
 
+    use super::super::explain::Evidence;
     use super::CheckState::*;
     use super::Outcome::*;
     use super::*;
@@ -437,6 +348,7 @@ mod tests {
                     Sample {
                         check,
                         session: self.session,
+                        need: Need::Required,
                         measurement: Measurement::from(outcome),
                         cause: None,
                     }
@@ -493,22 +405,28 @@ mod tests {
         assert_eq!(rounds.run(1, [Lost; 2]), [Retrying; 2], "the tunnel has just recovered");
     }
 
-    /// Runs a round per second for an hour, in which the host keeps changing and cannot reach the target.
+    /// Runs a round per second for an hour, in which the host keeps changing and the target never answers.
     /// Returns the seconds in which the target was probed.
-    fn probe_unreachable_target(verdicts: &mut Verdicts, evidence: Evidence) -> Vec<u64> {
+    fn probe_for_an_hour(
+        verdicts: &mut Verdicts,
+        need: Need,
+        outcome: Outcome,
+        evidence: Evidence,
+    ) -> Vec<u64> {
         let (path, protocol) = (PodPath::Egress, Transport::Tcp);
         let check = CanaryCheck { path, peer: None, family: Family::V4, protocol };
         let (start, mut probed_at) = (Instant::now(), Vec::new());
         for second in 0..3600 {
             let now = start + Duration::from_secs(second);
             verdicts.record_host_change(now);
-            verdicts.defer_untestable([(&check, 0)].into_iter(), now);
+            verdicts.defer([(&check, 0)].into_iter(), now);
             let is_probed = !verdicts.is_deferred(&check);
             probed_at.extend(is_probed.then_some(second));
             let sample = Sample {
                 check: check.clone(),
                 session: 0,
-                measurement: HostAlsoFails.into(),
+                need,
+                measurement: outcome.into(),
                 cause: None,
             };
             verdicts.record(is_probed.then_some(sample), now);
@@ -523,7 +441,8 @@ mod tests {
     #[test]
     fn an_untestable_target_is_probed_less_and_less_often() {
         let verdicts = &mut Verdicts::default();
-        let probed_at = probe_unreachable_target(verdicts, Evidence::Forwarded);
+        let probed_at =
+            probe_for_an_hour(verdicts, Need::Required, HostAlsoFails, Evidence::Forwarded);
         assert_eq!(probed_at[10..18], [10, 20, 40, 80, 160, 320, 620, 920]);
         assert_eq!(verdicts.results()[0].state, Untested);
     }
@@ -531,8 +450,37 @@ mod tests {
     #[test]
     fn a_failing_target_is_probed_in_every_round() {
         let verdicts = &mut Verdicts::default();
-        assert_eq!(probe_unreachable_target(verdicts, Evidence::Rule).len(), 3600);
+        assert_eq!(
+            probe_for_an_hour(verdicts, Need::Required, HostAlsoFails, Evidence::Rule).len(),
+            3600
+        );
         assert_eq!(verdicts.results()[0].state, Failing);
+    }
+
+    #[test]
+    fn a_path_that_has_never_passed_is_closed_and_probed_less_and_less_often() {
+        let verdicts = &mut Verdicts::default();
+        let probed_at = probe_for_an_hour(verdicts, Need::Optional, Lost, Evidence::Rule);
+        assert_eq!(probed_at[..11], [0, 2, 4, 8, 16, 32, 64, 128, 256, 512, 812]);
+        let result = verdicts.results().remove(0);
+        assert_eq!(
+            (result.state, result.closed, result.location.is_some()),
+            (Untested, true, true)
+        );
+        assert!(!verdicts.has_losses());
+        assert_eq!(verdicts.flows(&result.check, Need::Optional), Flows::SINGLE);
+    }
+
+    #[test]
+    fn a_guessed_target_fails_only_if_the_probe_does_not_reach_it() {
+        for (evidence, expected) in
+            [(Evidence::Forwarded, (Untested, true)), (Evidence::Rule, (Failing, false))]
+        {
+            let verdicts = &mut Verdicts::default();
+            probe_for_an_hour(verdicts, Need::Delivery, Lost, evidence);
+            let result = verdicts.results().remove(0);
+            assert_eq!((result.state, result.closed), expected);
+        }
     }
 
     #[test]
@@ -541,9 +489,14 @@ mod tests {
         let check = CanaryCheck { path, peer: None, family: Family::V4, protocol };
         let (mut verdicts, start) = (Verdicts::default(), Instant::now());
         let mut run = |second, outcome: Outcome, message: Option<&str>| {
-            let cause = message.map(|it| LossLocation { message: it.into(), hint: String::new() });
-            let sample =
-                Sample { check: check.clone(), session: 0, measurement: outcome.into(), cause };
+            let cause = message.map(|it| Finding::new(Evidence::Node, it.into(), String::new()));
+            let sample = Sample {
+                check: check.clone(),
+                session: 0,
+                need: Need::Required,
+                measurement: outcome.into(),
+                cause,
+            };
             let now = start + Duration::from_secs(second);
             verdicts.record([sample], now);
             let result = verdicts.results().remove(0);
@@ -554,6 +507,7 @@ mod tests {
             assert_eq!(run(second, Lost, Some("a")), (Retrying, None, 0));
         }
         assert_eq!(run(11, Lost, Some("a")), (Failing, Some("a".into()), 0));
+        assert_eq!(run(11, Inconclusive, None), (Failing, Some("a".into()), 0));
         assert_eq!(run(12, Lost, Some("b")), (Failing, Some("b".into()), 0));
         assert_eq!(run(13, Lost, None), (Retrying, None, 1));
         assert_eq!(run(14, Answered, None), (Verified, None, 0));

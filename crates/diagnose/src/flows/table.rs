@@ -43,11 +43,11 @@ impl PodNetwork {
     /// Returns true if a connection with this original tuple is a probe of any node's canary.
     pub(super) fn is_canary_probe(&self, tuple: &Tuple) -> bool {
         let (from, to) = (tuple.source.ip(), tuple.destination);
-        let is_from_host = self.nodes.contains(&from)
-            && (to.port() == PROBE_PORT || self.nodes.contains(&to.ip()));
+        let has_host =
+            to.port() == PROBE_PORT && [from, to.ip()].iter().any(|it| self.nodes.contains(it));
         let is_query = to.port() == DNS_PORT && self.ranges.iter().any(|it| it.contains(&from));
         ALL_CANARY_PORTS.contains(&tuple.source.port())
-            && (is_from_host || is_query || self.canary.is_involved_in(tuple))
+            && (has_host || is_query || self.canary.is_involved_in(tuple))
     }
 
     /// Returns true for weft's own traffic: the periodic probes, and those of `agent test`.

@@ -130,6 +130,10 @@ pub struct SendResults {
     /// Absent if it was not requested, and in older releases.
     #[serde(default, with = "weft_proto::api::canary::between_nodes")]
     pub(crate) canary: Option<CanaryStatus>,
+    /// The DNS server that pods use, and the outcome of a query for an external name. Absent if the canary has
+    /// not verified that server, and before 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) upstream_dns: Option<(SocketAddr, Outcome)>,
 }
 
 /// Counts of received probes, by sender.
@@ -196,8 +200,9 @@ pub(crate) async fn send(diagnostics: &Diagnostics, plan: &Plan) -> Result<SendR
     let try_tcp =
         |to: &SocketAddr| connect::try_tcp_with_source(&own, *to, connect::CONNECT_TIMEOUT);
     let participants = Vec::from_iter(plan.peers.iter().map(|(at, _)| at.ip()));
-    let (canary, paths, tcp, dns) = tokio::join!(
+    let (canary, upstream_dns, paths, tcp, dns) = tokio::join!(
         OptionFuture::from(plan.canary.then(|| diagnostics.canary.test(&participants))),
+        OptionFuture::from(plan.canary.then(|| diagnostics.canary.test_upstream_dns())),
         run.probe(&plan.peers, diagnostics.dataplane.mtu()),
         join_all(plan.tcp.iter().map(try_tcp)),
         join_all(plan.dns.iter().map(|server| dns::query_server(&own, *server, &dns_query))),
@@ -206,7 +211,8 @@ pub(crate) async fn send(diagnostics: &Diagnostics, plan: &Plan) -> Result<SendR
     let connections: Vec<_> =
         sources.into_iter().zip(&plan.tcp).filter_map(|(from, to)| Some((from?, *to))).collect();
     let endpoints = machine::blocking(move || endpoints::read_endpoints(&connections)).await;
-    Ok(SendResults { paths, tcp, dns, endpoints: endpoints.unwrap_or_default(), canary })
+    let (endpoints, upstream_dns) = (endpoints.unwrap_or_default(), upstream_dns.flatten());
+    Ok(SendResults { paths, tcp, dns, endpoints, canary, upstream_dns })
 }
 
 impl Plan {

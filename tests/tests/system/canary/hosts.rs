@@ -4,7 +4,7 @@ use anyhow::ensure;
 use weft_proto::api::Reason;
 use weft_proto::names::{ALL_CANARY_PORTS, PROBE_PORT};
 use weft_tests::conditions::{CONDITION_TIMEOUT, find_condition, wait_condition, wait_healthy};
-use weft_tests::{Cluster, Result, wait_until};
+use weft_tests::{Cluster, Result, binaries, wait_until};
 
 use super::failures::{check_outages, filter, wait_for_failure, wait_for_failure_within};
 use super::testbed::{PARTIAL_LOSS_TIMEOUT, wait_verified};
@@ -147,6 +147,51 @@ fn broken_checksum_offload_is_the_hint_for_the_tunnel_too() -> Result {
     let hint = wait_condition(cluster.node(1), &Reason::DataPath)?.hint;
     ensure!(hint.contains(command), "{hint}");
     Ok(())
+}
+
+#[test]
+fn offload_is_not_blamed_if_a_plain_syn_is_lost_too() -> Result {
+    let cluster = start_two_nodes()?;
+    let peer = cluster.node(2).status()?.node.overlay[0];
+    // The chain's name must not change the diagnosis.
+    let firewall = format!(
+        "table inet invalid {{ chain invalid {{ type filter hook input priority 0; iifname weft-vx ip daddr {peer} drop; }}; }}"
+    );
+    cluster.node(2).exec(&["nft", &firewall])?;
+    // This starts a round.
+    cluster.node(1).exec(&["nft", "table inet other"])?;
+    let note = wait_condition(cluster.node(1), &Reason::PodPathClosed)?;
+    ensure!(note.message.contains("on n2, rule 2 of chain inet invalid invalid"), "{note:?}");
+    wait_condition(cluster.node(1), &Reason::DataPath)?;
+    let conditions = cluster.node(1).status()?.conditions;
+    ensure!(conditions.iter().all(|it| !it.hint.contains("ethtool")), "{conditions:?}");
+    Ok(())
+}
+
+/// All namespaces share conntrack's hash table, so the entries slow other tests down.
+#[test]
+#[ignore = "fills the conntrack table: make test SUITE=slow"]
+fn status_names_a_full_conntrack_table() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let node = cluster.node(1);
+    wait_verified(node, 5)?;
+    // The kernel never evicts an assured entry. It rejects the last ones.
+    let fill = r#"conntrack --flush; seq 0 "$(sysctl -n net.netfilter.nf_conntrack_max)" | awk '{
+        printf "-I -p udp -s 192.0.2.1 -d 192.0.2.2 --sport %d --dport %d -t 600 -u SEEN_REPLY,ASSURED\n",
+            1 + $1 % 60000, 1 + int($1 / 60000) }' | conntrack --load-file - || :"#;
+    node.exec(&["sh", "-c", fill])?;
+    wait_for_output(
+        node,
+        "status",
+        1,
+        &["ConntrackFull", "sysctl -w net.netfilter.nf_conntrack_max="],
+    )?;
+    let agent = binaries::agent()?.display().to_string();
+    let without_socket = format!("RUN_DIR=/nonexistent {agent} status 2>&1 || :");
+    let output = node.exec(&["sh", "-c", &without_socket])?;
+    ensure!(output.contains("because the conntrack table has"), "{output}");
+    node.exec(&["conntrack", "--flush"])?;
+    wait_healthy([node])
 }
 
 #[test]

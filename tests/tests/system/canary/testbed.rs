@@ -1,12 +1,17 @@
 //! Two nodes with real pods on each of the canary's paths.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+use ipnet::IpNet;
 use serde_json::{Value, json};
 use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
+use weft_lab::pods::{CniCall, IFNAME};
 use weft_proto::api::canary::{CanaryStatus, CheckState};
 use weft_tests::conditions::CONDITION_TIMEOUT;
 use weft_tests::engines::SiteDns;
@@ -15,7 +20,7 @@ use weft_tests::services::{endpoint, service, slice};
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 
 pub(crate) const POD_CIDRS: [&str; 2] = ["10.32.0.0/12", "fd00:10::/48"];
-const SERVICE_IP: &str = "10.96.0.1";
+pub(super) const SERVICE_IP: &str = "10.96.0.1";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An address of the underlay's host that the nodes reach through their default route.
 const EXTERNAL_IP: &str = "198.51.100.1";
@@ -25,8 +30,7 @@ pub(crate) const DNS_IP: &str = "10.96.0.10";
 /// Four checks each within the node, to its peer, from it, and from the host. Two each to the host, for offload,
 /// and through SNAT. One each to the Service, to DNS, and along the default route.
 const CHECK_COUNT: usize = 25;
-/// A query for the A record of `a`.
-const DNS_QUERY: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01";
+pub(super) const DEFAULT_DOMAIN: &str = "cluster.local";
 
 /// A classic BPF program that returns `TC_ACT_SHOT` for TCP over IPv4, and `TC_ACT_UNSPEC` otherwise.
 const DROP_TCP_BYTECODE: &str = "4,48 0 0 23,21 0 1 6,6 0 0 2,6 0 0 4294967295";
@@ -83,29 +87,72 @@ impl HostChange {
     }
 }
 
+/// The name and the label `k8s-app` of a DNS Service, in this namespace.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DnsService {
+    pub namespace: &'static str,
+    pub name: &'static str,
+    pub app: &'static str,
+}
+
+impl DnsService {
+    pub(crate) const KUBEADM: Self =
+        Self { namespace: "kube-system", name: "kube-dns", app: "kube-dns" };
+    pub(crate) const HELM_CHART: Self = Self { name: "coredns", app: "coredns", ..Self::KUBEADM };
+}
+
+/// How a testbed differs from the default, from before its agents start.
+#[derive(Debug, Clone)]
+pub(crate) struct Options {
+    /// Shell commands for both hosts. `$LAN` is their subnet, and `$PORT` the port of the workloads.
+    pub host_setup: String,
+    pub dns_service: DnsService,
+    pub domain: &'static str,
+    pub binaries: Option<PathBuf>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            host_setup: String::new(),
+            dns_service: DnsService::KUBEADM,
+            domain: DEFAULT_DOMAIN,
+            binaries: None,
+        }
+    }
+}
+
 pub(crate) struct Testbed {
     _servers: Vec<EchoServer>,
     /// The only endpoint of the DNS Service, in the pod on node 2.
     pub dns: SiteDns,
-    /// Two pods on node 1, and one on node 2.
+    pub options: Options,
+    /// The server that the pods ask.
+    pub nameserver: IpAddr,
+    /// Two pods on node 1, and one on node 2. Their runtime passes no DNS configuration, like CRI-O.
     pub pods: Vec<Pod>,
     pub cluster: Cluster,
 }
 
 impl Testbed {
     pub(crate) fn start() -> Result<Self> {
-        let builder = Cluster::builder().nodes(2).range(&POD_CIDRS.join(",")).kubernetes();
+        Self::start_with(Options::default())
+    }
+
+    pub(crate) fn start_with(options: Options) -> Result<Self> {
+        let mut builder = Cluster::builder().nodes(2).range(&POD_CIDRS.join(",")).kubernetes();
+        if let Some(directory) = &options.binaries {
+            builder = builder.binaries(directory);
+        }
         let builder = builder.env("EXPECT_NPC", "0").env("KUBERNETES_SERVICE_HOST", SERVICE_IP);
         let mut cluster = builder.stopped().start()?;
         let dnat = format!(
             "ip daddr {SERVICE_IP} tcp dport 443 dnat to {}:{ECHO_PORT}",
             cluster.plan.gateway
         );
-        let mut dns_service =
-            service("kube-dns", &json!({"clusterIP": DNS_IP, "ports": dns_ports()}));
-        dns_service["metadata"]["namespace"] = "kube-system".into();
-        dns_service["metadata"]["labels"] = json!({"k8s-app": "kube-dns"});
-        cluster.api()?.put(&dns_service)?;
+        put_dns_service(&cluster, options.dns_service)?;
+        let lan = IpNet::new(cluster.plan.gateway, 24)?.trunc();
+        let host_setup = format!("LAN={lan} PORT={ECHO_PORT}\n{}", options.host_setup);
         for number in [1, 2] {
             for hook in ["prerouting", "output"] {
                 let table = format!(
@@ -113,6 +160,7 @@ impl Testbed {
                 );
                 cluster.node(number).exec(&["nft", &table])?;
             }
+            cluster.node(number).exec(&["sh", "-ec", &host_setup])?;
             cluster.node_mut(number).start()?;
         }
         cluster.underlay().exec(&["ip", "address", "add", EXTERNAL_IP, "dev", "lo"])?;
@@ -123,18 +171,50 @@ impl Testbed {
         let _servers =
             hosts.map(|netns| EchoServer::start(&netns, "echo")).collect::<Result<_>>()?;
         let dns = SiteDns::start_at(&pods[2].netns(), pods[2].address())?;
-        let testbed = Self { _servers, dns, pods, cluster };
+        let testbed = Self { _servers, dns, options, nameserver: DNS_IP.parse()?, pods, cluster };
+        testbed.dns.add(&testbed.api_name(), SERVICE_IP.parse()?);
         testbed.list_dns_endpoints(&[testbed.dns.address()])?;
         testbed.route_dns(&[testbed.dns.address()])?;
         testbed.wait_for_pods()?;
         Ok(testbed)
     }
 
+    /// Returns the DNS name of the API server's Service.
+    pub(crate) fn api_name(&self) -> String {
+        format!("kubernetes.default.svc.{}", self.options.domain)
+    }
+
+    /// Starts a pod as containerd does, which passes on its DNS configuration. `dns_policy` is the Pod's.
+    pub(crate) fn add_pod_with_dns(&self, number: usize, server: &str, dns_policy: &str) -> Result {
+        let (node, domain) = (self.cluster.node(number), self.options.domain);
+        let (shim, sandbox) = (node.shim(), node.sandbox()?);
+        self.cluster.api()?.put(&json!({
+            "apiVersion": "v1", "kind": "Pod",
+            "metadata": {"namespace": "default", "name": sandbox.name},
+            "spec": {"nodeName": node.plan.name, "dnsPolicy": dns_policy},
+        }))?;
+        let mut conf = shim.conf("1.0.0");
+        let searches =
+            [format!("default.svc.{domain}"), format!("svc.{domain}"), domain.to_owned()];
+        conf["runtimeConfig"] =
+            json!({"dns": {"Servers": [server], "Searches": searches, "Options": ["ndots:5"]}});
+        let add = CniCall {
+            verb: "ADD",
+            container_id: &sandbox.container_id,
+            ifname: IFNAME,
+            netns: Some(Netns::named(&sandbox.netns).path()),
+            args: &format!("K8S_POD_NAMESPACE=default;K8S_POD_NAME={}", sandbox.name),
+            conf,
+        };
+        shim.call(&add)?.ok("ADD").map(drop)
+    }
+
     /// Sets the DNS Service's endpoints in the API server.
     pub(crate) fn list_dns_endpoints(&self, addresses: &[IpAddr]) -> Result {
         let endpoints = Vec::from_iter(addresses.iter().map(|address| endpoint(*address, "n2")));
-        let mut object = slice("kube-dns", "IPv4", &dns_ports(), &endpoints);
-        object["metadata"]["namespace"] = "kube-system".into();
+        let DnsService { namespace, name, .. } = self.options.dns_service;
+        let mut object = slice(name, "IPv4", &dns_ports(), &endpoints);
+        object["metadata"]["namespace"] = namespace.into();
         self.cluster.api()?.put(&object).map(drop)
     }
 
@@ -143,16 +223,18 @@ impl Testbed {
         let choices = Vec::from_iter(
             addresses.iter().enumerate().map(|(index, it)| format!("{index} : {it}")),
         );
-        let (hook, action) = match addresses.len() {
-            0 => ("filter hook forward", "reject".to_owned()),
+        let (hooks, action) = match addresses.len() {
+            0 => (["filter hook forward", "filter hook output"], "reject".to_owned()),
             count => (
-                "nat hook prerouting",
+                ["nat hook prerouting", "nat hook output"],
                 format!("dnat to numgen random mod {count} map {{ {} }}", choices.join(", ")),
             ),
         };
+        let [pods, host] = hooks.map(|hook| {
+            format!("type {hook} priority -100; ip daddr {DNS_IP} udp dport 53 {action};")
+        });
         let table = format!(
-            "table ip dns; delete table ip dns; table ip dns {{ chain service {{ type {hook} priority -100; \
-             ip daddr {DNS_IP} udp dport 53 {action}; }}; }}"
+            "table ip dns; delete table ip dns; table ip dns {{ chain service {{ {pods} }}; chain host {{ {host} }}; }}"
         );
         self.cluster.nodes().iter().try_for_each(|node| node.exec(&["nft", &table]).map(drop))
     }
@@ -184,7 +266,7 @@ impl Testbed {
         let service = SocketAddr::new(SERVICE_IP.parse()?, 443);
         let external = SocketAddr::new(EXTERNAL_IP.parse()?, ECHO_PORT);
         let (pod, host, peer) = (client.netns(), self.node().netns(), remote.netns());
-        let dns = SocketAddr::new(DNS_IP.parse()?, 53);
+        let (dns, api_name) = (SocketAddr::new(self.nameserver, 53), self.api_name());
         let mut attempts = vec![
             ("service", &pod, service, Transport::Tcp),
             ("dns", &pod, dns, Transport::Udp),
@@ -207,7 +289,7 @@ impl Testbed {
         }
         let attempt = |(path, from, to, transport): (&str, &Netns, SocketAddr, Transport)| {
             let works = from.run(|| match Connection::open(transport, to, CONNECT_TIMEOUT) {
-                Ok(Connection::Udp(socket)) if to == dns => resolves(&socket),
+                Ok(Connection::Udp(socket)) if to == dns => resolves(&socket, &api_name).is_ok(),
                 opened => opened.and_then(|mut connection| connection.request()).is_ok(),
             })?;
             Ok((!works).then(|| format!("{path} {transport:?} {to}")))
@@ -232,10 +314,26 @@ fn dns_ports() -> Value {
     json!([{"name": "dns", "protocol": "UDP", "port": 53}])
 }
 
-/// Returns true if a query gets any response but SERVFAIL.
-fn resolves(socket: &UdpSocket) -> bool {
+pub(crate) fn put_dns_service(
+    cluster: &Cluster,
+    DnsService { namespace, name, app }: DnsService,
+) -> Result {
+    let mut object = service(name, &json!({"clusterIP": DNS_IP, "ports": dns_ports()}));
+    object["metadata"]["namespace"] = namespace.into();
+    object["metadata"]["labels"] = json!({"k8s-app": app});
+    cluster.api()?.put(&object).map(drop)
+}
+
+/// Fails unless the name resolves to the API server's ClusterIP.
+fn resolves(socket: &UdpSocket, name: &str) -> Result {
+    let mut query = Message::new(1, MessageType::Query, OpCode::Query);
+    query.add_query(Query::query(Name::from_ascii(name)?, RecordType::A));
+    socket.send(&query.to_vec()?)?;
     let mut response = [0; 512];
-    let received =
-        socket.send(DNS_QUERY).and_then(|_| retry_on_eintr(|| socket.recv(&mut response)));
-    received.is_ok() && response[3] & 0x0f != 2
+    let length = retry_on_eintr(|| socket.recv(&mut response))?;
+    ensure!(
+        Message::from_vec(&response[..length])?.metadata.response_code == ResponseCode::NoError
+    );
+    ensure!(response[..length].ends_with(&SERVICE_IP.parse::<Ipv4Addr>()?.octets()));
+    Ok(())
 }

@@ -74,8 +74,13 @@ fn render_all_metrics() -> String {
         protocol: Transport::Tcp,
     };
     let attempts = Some(Attempts { sent: 2, lost: 0, rtt_us: Some(100) });
-    let results =
-        vec![CanaryResult { check, state: CheckState::Verified, location: None, attempts }];
+    let results = vec![CanaryResult {
+        check,
+        state: CheckState::Verified,
+        location: None,
+        attempts,
+        closed: false,
+    }];
     status.canary = Some(CanaryStatus { results, ..CanaryStatus::default() });
     status.table_repairs.insert("weft-services".into(), 1);
     let pool = PoolStatus {

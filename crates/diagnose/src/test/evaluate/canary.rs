@@ -1,6 +1,7 @@
 //! Evaluates what the nodes' canaries have measured.
 
 use weft_host::text::{join_first, pluralize};
+use weft_proto::api::Health;
 use weft_proto::api::canary::{CanaryResult, CheckState};
 
 use super::paths::FailedPath;
@@ -9,7 +10,8 @@ use crate::canary::condition;
 
 const CHECK: &str = "canary";
 
-/// Returns a failure for each node whose canary has one, unless a failed tunnel already explains it.
+/// Returns a failure for each node whose canary has one, unless a failed tunnel already explains it. A closed
+/// path is a note.
 pub(super) fn check_canaries(test: &Test, faults: &[FailedPath<'_>]) -> Vec<Check> {
     let (mut checks, mut idle, mut verified, mut total) = (Vec::new(), Vec::new(), 0, 0);
     for (node, _) in test.participants().filter(|_| test.plan.canary) {
@@ -28,14 +30,13 @@ pub(super) fn check_canaries(test: &Test, faults: &[FailedPath<'_>]) -> Vec<Chec
         };
         status.results.retain(|result| !is_explained(result));
         if let Some(found) = condition(&status) {
-            checks.push(Check::failed(
-                CHECK,
-                format!("{}: {}", node.name, found.message),
-                found.hint,
-            ));
+            let result =
+                if found.health == Health::Ok { CheckResult::Note } else { CheckResult::Failed };
+            let message = format!("{}: {}", node.name, found.message);
+            checks.push(Check { check: CHECK, result, message, hint: found.hint });
         }
     }
-    if checks.is_empty() && verified > 0 {
+    if checks.iter().all(|check| check.result == CheckResult::Note) && verified > 0 {
         let mut message =
             format!("{} from a pod's address got an answer", pluralize(verified, "new connection"));
         if verified < total {

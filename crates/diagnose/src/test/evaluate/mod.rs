@@ -13,6 +13,7 @@ use weft_api::messages::StepError;
 use weft_host::text::{join_first, pluralize};
 use weft_overlay::connect::{CLOSED_PORT, Outcome};
 
+use super::dns::EXTERNAL_NAME;
 use super::{Arrivals, Participant, Plan, SendResults};
 
 /// Maximum number of names listed in one message.
@@ -271,12 +272,14 @@ impl Test {
             let what = format!("{server} (query for {})", self.plan.name);
             checks.push(self.check_server("dns", &what, &tries.collect::<Vec<_>>(), DNS_HINT));
         }
-        if self.plan.dns.is_empty() {
+        let upstream = self.check_upstream_dns();
+        if self.plan.dns.is_empty() && upstream.is_none() {
             checks.push(skipped(
                 "dns",
                 "specify the server with --dns ADDRESS, as `kubectl weft test` does",
             ));
         }
+        checks.extend(upstream);
         for (name, at) in &self.targets {
             let what =
                 if *name == at.to_string() { name.clone() } else { format!("{name} ({at})") };
@@ -286,6 +289,28 @@ impl Test {
             checks.push(skipped("outside", "specify a server with --to HOST:PORT"));
         }
         checks
+    }
+
+    /// Checks that the DNS server of the pods resolves an external name, if any node has asked it.
+    fn check_upstream_dns(&self) -> Option<Check> {
+        const HINT: &str = "cluster names resolve, so check the resolvers to which the DNS pods forward, and that \
+             network policy lets those pods reach them. Their log names the resolver: `kubectl -n kube-system \
+             logs -l k8s-app=kube-dns`. If the cluster has no internet access on purpose, add default-route to \
+             CANARY_SKIP";
+        let results = self
+            .participants()
+            .filter_map(|(node, _)| Some((node, node.sent.upstream_dns.as_ref()?)));
+        let (servers, attempts): (Vec<&SocketAddr>, Vec<_>) =
+            results.map(|(node, (server, outcome))| (server, (node, outcome))).unzip();
+        let what = format!("{} (query for the external name {EXTERNAL_NAME})", servers.first()?);
+        let mut check = self.check_server("dns", &what, &attempts, HINT);
+        // A server without any upstream resolver, as in an air-gapped cluster, answers SERVFAIL at once.
+        if check.result == CheckResult::Failed
+            && attempts.iter().all(|(_, it)| **it != Outcome::TimedOut)
+        {
+            check.result = CheckResult::Note;
+        }
+        Some(check)
     }
 
     /// Checks a TCP server. For a Service, the message ends with the chosen endpoints: those of the
