@@ -1,7 +1,10 @@
 //! The canary, compared with real pods.
 
+mod closed;
+mod cost;
 mod dns;
 mod failures;
 mod harmless;
+mod healthy;
 mod hosts;
 pub(crate) mod testbed;

@@ -1,0 +1,134 @@
+//! Hosts on which real pods work stay OK, from their first start and through a rollout or an upgrade.
+
+mod hosts;
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use weft_proto::api::Health;
+use weft_proto::api::canary::{CheckState, PodPath};
+use weft_tests::conditions::{CONDITION_TIMEOUT, wait_healthy};
+use weft_tests::{Node, Result, binaries, wait_until};
+
+use super::dns::start_cache;
+use super::testbed::{Options, Testbed, canary_status};
+
+/// A little longer than the canary waits for DNS that has never answered. Only `service` has a longer grace period.
+pub(super) const DNS_GRACE_PERIOD: Duration = Duration::from_secs(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A configuration on which all workloads work.
+#[derive(Default)]
+struct Host {
+    options: Options,
+    /// The DNS server that containerd passes for a new pod, unless the runtime passes none.
+    nameserver: Option<&'static str>,
+    /// Whether a DNS cache listens on node 1.
+    has_cache: bool,
+    /// Whether the DNS server ignores the names that it does not know.
+    has_dead_upstream: bool,
+}
+
+/// Fails if a node is not OK at any time within `period`.
+pub(super) fn stays_ok(nodes: &[Node], period: Duration) -> Result {
+    let start = Instant::now();
+    while start.elapsed() < period {
+        for node in nodes {
+            let status = node.status()?;
+            ensure!(status.health == Health::Ok, "{}: {:?}", node.plan.name, status.conditions);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Restarts an agent with another setting, and waits until the rollout gate lets the rollout continue.
+fn roll_out(node: &mut Node) -> Result {
+    node.spec_mut().env.push(("LEASE_COOLDOWN".into(), "31s".into()));
+    node.restart()?;
+    wait_until("the rollout gate to open", CONDITION_TIMEOUT, || {
+        Ok(node.status()?.awaited_checks.is_empty())
+    })?;
+    ensure!(!node.log().contains("RolloutHeld"), "{}", node.log_tail());
+    Ok(())
+}
+
+/// Starts the cluster with this version, or else with the previous one, and then rolls this version out.
+fn check(mut host: Host, is_upgrade: bool) -> Result {
+    host.options.binaries = is_upgrade.then(binaries::previous).transpose()?;
+    let mut testbed = Testbed::start_with(host.options)?;
+    let _cache = host.has_cache.then(|| start_cache(&testbed, "nodelocaldns")).transpose()?;
+    if host.has_dead_upstream {
+        testbed.dns.ignore_unknown_names();
+    }
+    if let Some(server) = host.nameserver {
+        testbed.nameserver = server.parse()?;
+    }
+    let add_pod = |testbed: &Testbed| {
+        host.nameserver.map_or(Ok(()), |server| testbed.add_pod_with_dns(1, server, "ClusterFirst"))
+    };
+    if is_upgrade {
+        wait_for_state(testbed.node(), PodPath::ToNode, CheckState::Verified)?;
+    } else {
+        add_pod(&testbed)?;
+        wait_healthy(testbed.cluster.nodes())?;
+        stays_ok(testbed.cluster.nodes(), DNS_GRACE_PERIOD)?;
+    }
+    for number in [1, 2] {
+        testbed.cluster.node_mut(number).use_binaries(&binaries::directory()?);
+        roll_out(testbed.cluster.node_mut(number))?;
+    }
+    if is_upgrade {
+        wait_healthy(testbed.cluster.nodes())?;
+        stays_ok(testbed.cluster.nodes(), DNS_GRACE_PERIOD)?;
+        add_pod(&testbed)?;
+    }
+    wait_for_state(testbed.node(), PodPath::Dns, CheckState::Verified)?;
+    testbed.wait_for_pods()?;
+    for node in testbed.cluster.nodes() {
+        ensure!(!node.log().contains("PodPathFailing"), "{}", node.log_tail());
+        let bans = node.exec(&["sh", "-c", "nft list set ip detector banned 2>/dev/null || :"])?;
+        ensure!(!bans.contains("elements"), "{bans}");
+    }
+    wait_healthy(testbed.cluster.nodes())
+}
+
+fn wait_for_state(node: &Node, path: PodPath, state: CheckState) -> Result {
+    wait_until(&format!("{path:?} to be {state:?}"), CONDITION_TIMEOUT, || {
+        let results = canary_status(node)?.results;
+        let found = results.iter().find(|it| (it.check.path, it.state) == (path, state));
+        found.map(|_| true).with_context(|| format!("{results:?}"))
+    })
+    .map(drop)
+}
+
+/// Declares two tests for each function of [`hosts`].
+macro_rules! host_tests {
+    ($($host:ident)+) => {
+        mod installed {
+            $(
+                #[test]
+                fn $host() -> weft_tests::Result {
+                    super::check(super::hosts::$host(), false)
+                }
+            )+
+        }
+
+        mod upgraded {
+            $(
+                #[test]
+                #[ignore = "needs the previous version: make test SUITE=upgrade-hosts"]
+                fn $host() -> weft_tests::Result {
+                    super::check(super::hosts::$host(), true)
+                }
+            )+
+        }
+    };
+}
+
+host_tests! {
+    talos_ingress_firewall port_table_of_0_2_0 port_table_of_0_3_0 scan_detector lossy_link
+    cis_benchmark ufw_with_limits firewall_with_resets csf_port_lists invalid_packet_filter syn_flood_limit
+    egress_allow_list hardened_sysctls
+    coredns_helm_chart unused_cache_interface kubespray_cache openshift_dns custom_domain air_gapped_dns
+}
