@@ -1,6 +1,7 @@
 //! Status agrees with a real pod about the real CoreDNS.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -20,6 +21,9 @@ use super::service_proxy::wait_for_rollout;
 use crate::canary::testbed::PARTIAL_LOSS_TIMEOUT;
 
 const DEPLOYMENT: &str = "deployment/coredns";
+/// Longer than the canary waits before it reports DNS.
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(25);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Testbed {
     /// A pod on n1.
@@ -131,6 +135,75 @@ impl Testbed {
         result
     }
 
+    /// Without its probes, a CoreDNS that cannot read the API is ready, and answers SERVFAIL.
+    fn revoke_permissions(&self) -> Result<String> {
+        let bind = |account: &str| {
+            let subject =
+                json!({"kind": "ServiceAccount", "namespace": "kube-system", "name": account});
+            let patch = json!({"subjects": [subject]}).to_string();
+            self.kubectl(&[
+                "patch",
+                "clusterrolebinding/system:coredns",
+                "--type=merge",
+                "-p",
+                &patch,
+            ])?;
+            // A running CoreDNS answers from its cache.
+            self.kubectl(&["rollout", "restart", DEPLOYMENT])?;
+            wait_for_rollout(&self.cluster, DEPLOYMENT)
+        };
+        bind("nobody")?;
+        let result =
+            self.wait_for_failure("answers SERVFAIL for kubernetes.default.svc.cluster.local");
+        bind("coredns")?;
+        self.wait_for_working(CheckState::Verified)?;
+        result
+    }
+
+    /// Restarts n1's kubelet with this `clusterDNS`, and starts a pod there.
+    fn set_cluster_dns(&self, server: IpAddr) -> Result {
+        let node = self.cluster.node(1);
+        let edit = format!("/^clusterDNS:/{{n;s/- .*/- {server}/}}");
+        node.exec(&["sed", "-i", &edit, "/var/lib/kubelet/config.yaml"])?;
+        node.exec(&["pkill", "-x", "kubelet"])?;
+        let name = format!("dns-{}", server.to_string().replace('.', "-"));
+        let mut spec = pods::spec(&pods::server());
+        spec["nodeName"] = "n1".into();
+        self.cluster.kubectl().apply(&[pods::workload("Deployment", &name, Some(1), &spec)])?;
+        pods::wait_running(&self.cluster, &format!("app={name}"), 1, CLUSTER_TIMEOUT).map(drop)
+    }
+
+    fn misconfigure_kubelet(&mut self) -> Result<String> {
+        let (right, wrong) = (self.server, SocketAddr::from(([10, 96, 0, 53], 53)));
+        self.set_cluster_dns(wrong.ip())?;
+        self.server = wrong;
+        let result = self.wait_for_failure(&format!("gives pods the DNS server {}", wrong.ip()));
+        self.server = right;
+        self.set_cluster_dns(right.ip())?;
+        self.wait_for_working(CheckState::Verified)?;
+        result
+    }
+
+    /// Replaces the Service with one that has its ClusterIP, and then restarts the agents with another setting.
+    fn replace_service(&self) -> Result<String> {
+        let old = self.cluster.kubectl().get(&["-n", "kube-system", "service", "kube-dns"])?;
+        let metadata =
+            json!({"namespace": "kube-system", "name": "resolver", "labels": {"app": "resolver"}});
+        let new = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": old["spec"]});
+        self.kubectl(&["delete", "service", "kube-dns"])?;
+        self.cluster.kubectl().apply(&[new])?;
+        self.kubectl(&["set", "env", "daemonset/weft", "LEASE_COOLDOWN=31s"])?;
+        wait_for_rollout(&self.cluster, "daemonset/weft")?;
+        self.wait_for_working(CheckState::Verified)?;
+        let start = Instant::now();
+        while start.elapsed() < OBSERVATION_PERIOD {
+            let alarm = self.find_alarm()?;
+            ensure!(alarm.is_none(), "{alarm:?}");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok("no alarm".to_owned())
+    }
+
     fn apply_policy(&self, ingress: &Value) -> Result {
         let policy = json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
@@ -156,7 +229,7 @@ impl Testbed {
 #[ignore = "needs Kubernetes: make e2e"]
 fn status_names_the_failures_of_coredns() -> Result {
     let mut report = Report::new("The canary and CoreDNS");
-    let testbed = report.required_step("a cluster with kube-proxy", || {
+    let mut testbed = report.required_step("a cluster with kube-proxy", || {
         let testbed = Testbed::start()?;
         testbed.wait_for_working(CheckState::Verified)?;
         let components = testbed.cluster.describe_versions()?;
@@ -165,6 +238,9 @@ fn status_names_the_failures_of_coredns() -> Result {
     report.step("scaled to zero", || testbed.scale_to_zero());
     report.step("a rolling restart", || testbed.restart_without_probes());
     report.step("one of two replicas frozen", || testbed.freeze_one_replica());
+    report.step("revoked permissions", || testbed.revoke_permissions());
+    report.step("a wrong clusterDNS", || testbed.misconfigure_kubelet());
+    report.step("another Service at the same address", || testbed.replace_service());
     report.step("a default-deny policy", || testbed.deny_by_default());
     report.finish()
 }
