@@ -48,9 +48,8 @@ fn roll_out(node: &mut Node) -> Result {
     node.restart()?;
     wait_until("the rollout gate to open", CONDITION_TIMEOUT, || {
         Ok(node.status()?.awaited_checks.is_empty())
-    })?;
-    ensure!(!node.log().contains("RolloutHeld"), "{}", node.log_tail());
-    Ok(())
+    })
+    .map(drop)
 }
 
 /// Starts the cluster with this version, or else with the previous one, and then rolls this version out.
@@ -74,9 +73,14 @@ fn check(mut host: Host, is_upgrade: bool) -> Result {
         wait_healthy(testbed.cluster.nodes())?;
         stays_ok(testbed.cluster.nodes(), DNS_GRACE_PERIOD)?;
     }
+    // Where this version's lines start in each log. The previous version may have raised false alarms.
+    let mut log_offsets = Vec::new();
     for number in [1, 2] {
-        testbed.cluster.node_mut(number).use_binaries(&binaries::directory()?);
-        roll_out(testbed.cluster.node_mut(number))?;
+        let node = testbed.cluster.node_mut(number);
+        node.terminate()?;
+        log_offsets.push(if is_upgrade { node.log().len() } else { 0 });
+        node.use_binaries(&binaries::directory()?);
+        roll_out(node)?;
     }
     if is_upgrade {
         wait_healthy(testbed.cluster.nodes())?;
@@ -85,8 +89,9 @@ fn check(mut host: Host, is_upgrade: bool) -> Result {
     }
     wait_for_state(testbed.node(), PodPath::Dns, CheckState::Verified)?;
     testbed.wait_for_pods()?;
-    for node in testbed.cluster.nodes() {
-        ensure!(!node.log().contains("PodPathFailing"), "{}", node.log_tail());
+    for (node, offset) in testbed.cluster.nodes().iter().zip(log_offsets) {
+        let log = node.log().split_off(offset);
+        ensure!(!log.contains("PodPathFailing") && !log.contains("RolloutHeld"), "{log}");
         let bans = node.exec(&["sh", "-c", "nft list set ip detector banned 2>/dev/null || :"])?;
         ensure!(!bans.contains("elements"), "{bans}");
     }
