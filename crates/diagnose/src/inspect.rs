@@ -7,7 +7,7 @@ use crate::capture::{Capture, Packets, pcapng};
 use crate::kernel::routing;
 use crate::report::pseudonyms::Pseudonyms;
 use crate::test::evaluate::{Node, Test};
-use crate::test::{Arrivals, Participant, SendResults, dns, probes};
+use crate::test::{Arrivals, Participant, SendResults, probes};
 use crate::trace::{Flow, watch};
 use crate::{Request, Requester, canary, nftrace};
 
@@ -38,7 +38,7 @@ pub fn evaluate_test(json: &[u8]) -> Option<Vec<String>> {
 /// Decodes an `agent test` probe and encodes it again. Also parses the same bytes as a DNS
 /// response.
 pub fn reencode_probe(bytes: &[u8]) -> Option<Vec<u8>> {
-    let _ = dns::parse_response(bytes, [0; 2]);
+    let _ = crate::dns_query::parse_response(bytes, [0; 2]);
     probes::Probe::decode(bytes).map(|probe| probe.encode(0))
 }
 

@@ -12,6 +12,7 @@ pub mod canary;
 pub mod capture;
 pub mod destination;
 mod dns_message;
+mod dns_query;
 mod explain;
 pub mod firewall;
 pub mod flows;

@@ -29,7 +29,7 @@ use super::loss::{Flow, Response};
 use super::sample::Need;
 use super::state_file::StateFile;
 use crate::dns_message::{ResponseCode, encode_address_query};
-use crate::test::dns::query_server;
+use crate::dns_query::query_server;
 
 const FILE: &str = "canary-dns.json";
 /// The interface on which NodeLocal DNSCache listens.

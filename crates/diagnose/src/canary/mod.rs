@@ -75,8 +75,8 @@ use self::peers::RecentPeers;
 use self::prober::{MAX_CONCURRENT_REQUESTS, Prober};
 use self::round::Rounds;
 use self::verdicts::Verdicts;
+use crate::dns_query::query_upstream;
 use crate::tap::Taps;
-use crate::test::dns::query_upstream;
 
 /// The interval between rounds while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);

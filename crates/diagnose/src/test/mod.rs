@@ -8,7 +8,6 @@
 //! Sent probes are compared with received probes, so each direction of a path is evaluated
 //! separately.
 
-pub(crate) mod dns;
 mod endpoints;
 pub mod evaluate;
 pub(crate) mod probes;
@@ -28,6 +27,7 @@ use weft_proto::api::{Condition, Health, Reason};
 use crate::Diagnostics;
 
 pub use crate::dns_message::encode_query;
+use crate::dns_query::query_server;
 pub(crate) use probes::Runs;
 
 /// Maximum number of nodes in one test. Each node receives the list of all nodes in a single frame.
@@ -205,7 +205,7 @@ pub(crate) async fn send(diagnostics: &Diagnostics, plan: &Plan) -> Result<SendR
         OptionFuture::from(plan.canary.then(|| diagnostics.canary.test_upstream_dns())),
         run.probe(&plan.peers, diagnostics.dataplane.mtu()),
         join_all(plan.tcp.iter().map(try_tcp)),
-        join_all(plan.dns.iter().map(|server| dns::query_server(&own, *server, &dns_query))),
+        join_all(plan.dns.iter().map(|server| query_server(&own, *server, &dns_query))),
     );
     let (tcp, sources): (Vec<_>, Vec<_>) = tcp.into_iter().unzip();
     let connections: Vec<_> =

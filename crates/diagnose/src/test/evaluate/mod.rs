@@ -13,8 +13,8 @@ use weft_api::messages::StepError;
 use weft_host::text::{join_first, pluralize};
 use weft_overlay::connect::{CLOSED_PORT, Outcome};
 
-use super::dns::EXTERNAL_NAME;
 use super::{Arrivals, Participant, Plan, SendResults};
+use crate::dns_query::EXTERNAL_NAME;
 
 /// Maximum number of names listed in one message.
 const MAX_LISTED_NAMES: usize = 6;

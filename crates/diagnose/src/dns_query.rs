@@ -13,7 +13,7 @@ use crate::dns_message::{ResponseCode, decode_response, encode_query};
 
 const MAX_DNS_ATTEMPTS: u32 = 3;
 /// Only a resolver outside the cluster knows this name. It is reserved for examples (RFC 2606).
-pub(super) const EXTERNAL_NAME: &str = "example.com";
+pub(crate) const EXTERNAL_NAME: &str = "example.com";
 /// A resolver may have to ask several name servers.
 const EXTERNAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// A SERVFAIL after this many microseconds means that the server has waited for its upstream resolver in vain.
