@@ -80,7 +80,14 @@ fn check(mut host: Host, is_upgrade: bool) -> Result {
         node.terminate()?;
         log_offsets.push(if is_upgrade { node.log().len() } else { 0 });
         node.use_binaries(&binaries::directory()?);
-        roll_out(node)?;
+        if is_upgrade && number == 2 {
+            // 0.3.0 gets itself banned, and its last agent has just ended.
+            for node in testbed.cluster.nodes() {
+                let reset = "for set in banned rates; do nft flush set ip detector $set; done";
+                node.exec(&["sh", "-c", &format!("{reset} 2>/dev/null || :")])?;
+            }
+        }
+        roll_out(testbed.cluster.node_mut(number))?;
     }
     if is_upgrade {
         wait_healthy(testbed.cluster.nodes())?;
