@@ -36,6 +36,9 @@ use super::packet::{Method, Probe};
 use super::sample::{Flows, IDLE_FLOWS, Measurement, Outcome};
 use crate::tap::Taps;
 
+/// The time over which a probe's first flows are spread. A SYN flood limit may drop most of a burst, and the loss
+/// would keep the check suspect, which causes the next burst.
+const FLOW_SPREAD: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for finding out whether a target is able to answer.
 pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -109,7 +112,12 @@ impl Prober {
         let socket = &*wiring.socket;
         let start =
             |ports| Attempt::start(socket, probe, socket.next_port(ports), socket.new_token(probe));
-        let mut attempts = Vec::from_iter((0..flows.first).map(|_| start(&CANARY_PORTS)));
+        let mut attempts = vec![start(&CANARY_PORTS)];
+        while attempts.len() < flows.first {
+            let gap = FLOW_SPREAD / flows.first as u32;
+            tokio::join!(wait_for_all(socket, &mut attempts, gap), tokio::time::sleep(gap));
+            attempts.push(start(&CANARY_PORTS));
+        }
         for _ in 0..flows.retries {
             wait_for_all(socket, &mut attempts, RETRY_INTERVAL).await;
             if attempts.iter().any(Attempt::is_answered) {

@@ -13,7 +13,7 @@ const MAX_RETRIES: usize = 2;
 /// How many flows a check opens in a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Flows {
-    /// Number of those that start at once.
+    /// Number of those that start in any case. At least 1.
     pub first: usize,
     /// Number of further ones, while none has got a reply.
     pub retries: usize,

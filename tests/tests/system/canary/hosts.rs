@@ -7,7 +7,7 @@ use weft_tests::conditions::{CONDITION_TIMEOUT, find_condition, wait_condition, 
 use weft_tests::{Cluster, Result, binaries, wait_until};
 
 use super::failures::{check_outages, filter, wait_for_failure, wait_for_failure_within};
-use super::testbed::{PARTIAL_LOSS_TIMEOUT, wait_verified};
+use super::testbed::{PARTIAL_LOSS_TIMEOUT, canary_status, wait_verified};
 use crate::diagnose::wait_for_output;
 
 /// The number of checks of a node with one peer and one IP family.
@@ -109,6 +109,36 @@ fn loss_that_follows_the_source_port_names_its_remedy() -> Result {
     }
     wait_verified(cluster.node(1), CHECK_COUNT)?;
     wait_for_output(cluster.node(1), "test", 0, &["PASSED"]).map(drop)
+}
+
+/// One lost packet makes the check open more flows, which the limit must not mistake for a flood.
+#[test]
+fn measuring_a_loss_does_not_exceed_a_syn_flood_limit() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let node = cluster.node(1);
+    let list_attempts = || -> Result<Vec<_>> {
+        Ok(canary_status(node)?.results.iter().filter_map(|result| result.attempts).collect())
+    };
+    // The first round opens a single flow, whose loss would not count.
+    wait_until("a second round", CONDITION_TIMEOUT, || {
+        let attempts = list_attempts()?;
+        Ok(!attempts.is_empty() && attempts.iter().all(|it| it.sent > 1))
+    })?;
+    let table = format!(
+        "table ip flood {{ chain c {{
+            type filter hook input priority 0
+            tcp dport {PROBE_PORT} tcp flags syn limit rate 1/hour burst 1 packets drop
+            tcp dport {PROBE_PORT} tcp flags syn limit rate over 200/second burst 3 packets drop
+        }}; }}"
+    );
+    node.exec(&["nft", &table])?;
+    let mut measured = None;
+    wait_until("a measurement of the loss", CONDITION_TIMEOUT, || {
+        measured = list_attempts()?.into_iter().find(|it| it.lost > 0 && it.sent >= 30);
+        Ok(measured.is_some())
+    })?;
+    ensure!(measured.is_some_and(|it| it.lost == 1), "{measured:?}");
+    Ok(())
 }
 
 /// Runs the first command of the hint, as an operator would.
