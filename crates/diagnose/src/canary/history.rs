@@ -37,7 +37,7 @@ pub(super) struct Trace {
 #[derive(Debug, Clone)]
 pub(super) struct History {
     pub session: u64,
-    has_passed: bool,
+    pub has_passed: bool,
     pub outcome: Outcome,
     /// When the current series of lost rounds began, and its length.
     losses: Option<(Instant, u32)>,

@@ -140,6 +140,8 @@ impl Verdicts {
             let mut history = history.unwrap_or_else(|| History::new(&sample));
             let previous_outcome = history.outcome;
             let Measurement { outcome, mut flows } = sample.measurement;
+            // A flow that is lost while the path comes up is no sign of partial loss.
+            flows.retain(|flow| history.has_passed || self.is_single_round || !flow.is_lost());
             history.record(outcome, now);
             history.need = sample.need;
             flows.retain(|_| outcome == Outcome::Answered && counts_attempts(sample.check.path));
@@ -314,6 +316,7 @@ mod tests {
     use weft_proto::api::canary::Transport;
 
     use super::super::explain::Evidence;
+    use super::super::loss::{Flow, Response, Translation};
     use super::CheckState::*;
     use super::Outcome::*;
     use super::*;
@@ -481,6 +484,23 @@ mod tests {
             let result = verdicts.results().remove(0);
             assert_eq!((result.state, result.closed), expected);
         }
+    }
+
+    #[test]
+    fn only_a_loss_after_the_first_answer_causes_more_flows() {
+        let (path, protocol) = (PodPath::Service, Transport::Tcp);
+        let check = CanaryCheck { path, peer: None, family: Family::V4, protocol };
+        let mut verdicts = Verdicts::default();
+        let mut lose_first_flow = || {
+            let lost = Flow { response: Response::Missing, translation: Translation::default() };
+            let measurement = Measurement { outcome: Answered, flows: vec![lost] };
+            let need = Need::Required;
+            let sample =
+                Sample { check: check.clone(), session: 1, need, measurement, cause: None };
+            verdicts.record([sample], Instant::now());
+            verdicts.flows(&check, need).first
+        };
+        assert_eq!([lose_first_flow(), lose_first_flow()], [1, SUSPECT_FLOWS]);
     }
 
     #[test]
