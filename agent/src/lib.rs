@@ -16,6 +16,7 @@ mod condition_log;
 mod features;
 mod grow;
 mod host_checks;
+mod host_mounts;
 mod http;
 mod listeners;
 mod protected;

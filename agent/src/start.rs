@@ -17,7 +17,7 @@ use weft_api::backend::StatusBackend;
 use weft_cluster::identity::{node_key, session};
 use weft_cluster::state_dir::{self, owner};
 use weft_config::{Config, ServiceProxyMode};
-use weft_controller::{BootParams, PendingBoot};
+use weft_controller::{BootParams, PendingBoot, pod_cidr};
 use weft_dataplane::Dataplane;
 use weft_health::startup::StartupConditions;
 use weft_host::{files, panics, rlimit};
@@ -31,7 +31,9 @@ use weft_takeover::mode;
 
 use crate::components::{dataplane_config, mesh_config, shut_down, start_consensus};
 use crate::host_checks::HOST_CHECKS;
+use crate::host_mounts::HostMounts;
 use crate::listeners::Listeners;
+use crate::restart::{StopReason, wait_for_new_kubeconfig};
 use crate::starting_backend::{StartingBackend, StartingServer};
 use crate::wiring::{Components, wire};
 use crate::{autodetect, restart, standby};
@@ -39,6 +41,7 @@ use crate::{autodetect, restart, standby};
 /// Runs the agent until SIGTERM or SIGINT.
 pub fn run(mut config: Config) -> Result<()> {
     weft_host::allocator::limit_fragmentation();
+    restart::restore_process_name();
     // The host name is only the default for a new node.
     if !config.has_explicit_name()
         && let Some(name) = owner::stored_name(&config.state_dir, owner::identify_machine())
@@ -83,6 +86,11 @@ pub fn run(mut config: Config) -> Result<()> {
         StopReason::Restart => {
             Err(restart::reexec_self()).context("the agent cannot restart itself")
         }
+        StopReason::StaleMount(path) => bail!(
+            "the host has removed or replaced the directory that is mounted at {}; exiting, so \
+             that the next container mounts the new one",
+            path.display()
+        ),
     }
 }
 
@@ -90,12 +98,6 @@ pub fn run(mut config: Config) -> Result<()> {
 /// likely cause.
 fn add_root_hint(error: anyhow::Error) -> anyhow::Error {
     if geteuid().is_root() { error } else { error.context("run it as root") }
-}
-
-/// Why the agent stopped.
-enum StopReason {
-    Signal,
-    Restart,
 }
 
 fn make_dir(path: &Path, variable: &str) -> Result<()> {
@@ -132,6 +134,7 @@ fn check_kubernetes(config: &Config) -> Result<()> {
 
 async fn serve(mut config: Config) -> Result<StopReason> {
     let mut stop = Signals::new()?;
+    let mounts = HostMounts::read(&config);
     if let Err(error) = weft_firewall::restore(&config.state_dir, Some(&config)) {
         tracing::warn!("cannot restore the node firewall yet: {error:#}");
     }
@@ -140,8 +143,11 @@ async fn serve(mut config: Config) -> Result<StopReason> {
         check_kubernetes(&config)?;
     }
     open_state(&config)?;
-    if !autodetect::complete_config(&mut config, kube.as_ref(), stop.wait()).await? {
-        return Ok(StopReason::Signal);
+    // While the startup waits, a signal stops the agent, and a renewed KUBECONFIG restarts it.
+    let mut interrupted_by = StopReason::Signal;
+    let interrupt = async { interrupted_by = stop.wait_while_starting(kube.as_ref()).await };
+    if !autodetect::complete_config(&mut config, kube.as_ref(), interrupt).await? {
+        return Ok(interrupted_by);
     }
     mode::apply_stored_request(&mut config);
     let wait_reason = standby::standby_reason(&config, kube.is_some());
@@ -154,17 +160,14 @@ async fn serve(mut config: Config) -> Result<StopReason> {
     let token = Token::load_or_create(&config.run_dir)?;
     let local = Listeners::open(&config).await?;
     let identity = node_key::load_identity(&config.state_dir)?;
-    // While the startup waits, a signal stops the agent, and a change of the discovered pod CIDR
-    // restarts it.
-    let mut interrupted_by = StopReason::Signal;
+    // From here on, a change of the discovered pod CIDR restarts the waiting agent too.
     let (discovery_config, discovery_kube) = (config.clone(), kube.clone());
     let interrupt = async {
-        tokio::select! {
-            () = stop.wait() => {}
-            () = weft_controller::pod_cidr::changed(&discovery_config, discovery_kube.as_ref(), HOST_CHECKS) => {
-                interrupted_by = StopReason::Restart;
-            }
-        }
+        let kube = discovery_kube.as_ref();
+        interrupted_by = tokio::select! {
+            reason = stop.wait_while_starting(kube) => reason,
+            () = pod_cidr::changed(&discovery_config, kube, HOST_CHECKS) => StopReason::Restart,
+        };
     };
     if let Some(reason) = wait_reason {
         let api_access = (&local, &token);
@@ -252,7 +255,7 @@ async fn serve(mut config: Config) -> Result<StopReason> {
 
     let ended = tokio::select! {
         () = stop.wait() => Ok(StopReason::Signal),
-        () = running.restart_watcher.wait_until_needed() => Ok(StopReason::Restart),
+        reason = running.restart_watcher.wait_until_needed(mounts) => Ok(reason),
         // These tasks run forever. Without one of them, the node would look alive but not work.
         Some(ended) = running.tasks.join_next() => Err(ended),
     };
@@ -336,6 +339,14 @@ impl Signals {
         tokio::select! {
             _ = self.term.recv() => {}
             _ = self.int.recv() => {}
+        }
+    }
+
+    /// Like [`Self::wait`], but also completes when a blocked startup has new credentials to try.
+    async fn wait_while_starting(&mut self, kube: Option<&Kube>) -> StopReason {
+        tokio::select! {
+            () = self.wait() => StopReason::Signal,
+            () = wait_for_new_kubeconfig(kube) => StopReason::Restart,
         }
     }
 }

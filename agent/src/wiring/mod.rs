@@ -167,7 +167,7 @@ pub(crate) async fn wire(
         names: Some(optional.names),
         observer: Some(web_ui),
     };
-    let kube = wiring.kube();
+    let (kube, ipam) = (wiring.kube(), wiring.ipam.clone());
     let Wiring { config, started, consensus, conditions, restart, previous_cni, mut tasks, .. } =
         wiring;
     let servers = HttpServers {
@@ -178,6 +178,6 @@ pub(crate) async fn wire(
     };
     Arc::new(servers).serve(&mut tasks, listeners.into_tokio()?, token);
     let restart_watcher =
-        Arc::new(RestartWatcher { config, started, consensus, kube, conditions, restart });
+        Arc::new(RestartWatcher { config, started, consensus, ipam, kube, conditions, restart });
     Ok(Running { policy: pods.policy, features, reporter, tasks: tasks.spawn(), restart_watcher })
 }

@@ -18,11 +18,7 @@ pub enum MountKind {
 /// point, the later one hides the earlier one.
 pub fn mount_kind(mountinfo: &str, path: &Path) -> MountKind {
     let mut best: Option<(usize, &str)> = None;
-    for line in mountinfo.lines() {
-        // Fields: id, parent, device, root within the file system, mount point, ….
-        let mut fields = line.split(' ').skip(3);
-        let (Some(root), Some(point)) = (fields.next(), fields.next()) else { continue };
-        let point = unescape(point);
+    for (root, point) in mounts(mountinfo) {
         if path.starts_with(&point) && best.is_none_or(|(length, _)| point.len() >= length) {
             best = Some((point.len(), root));
         }
@@ -33,6 +29,22 @@ pub fn mount_kind(mountinfo: &str, path: &Path) -> MountKind {
         Some((_, root)) if root.contains("/kubernetes.io~empty-dir/") => MountKind::EmptyDir,
         Some(_) => MountKind::Mounted,
     }
+}
+
+/// Returns the directory that is mounted at exactly `path`, as a path in its own file system. It
+/// changes when the host renames or deletes that directory.
+pub fn mount_source<'a>(mountinfo: &'a str, path: &Path) -> Option<&'a str> {
+    let at_path = mounts(mountinfo).filter(|(_, point)| path == Path::new(point));
+    at_path.last().map(|(root, _)| root)
+}
+
+/// Returns each mount's root within its file system, and its mount point.
+fn mounts(mountinfo: &str) -> impl Iterator<Item = (&str, String)> {
+    mountinfo.lines().filter_map(|line| {
+        // Fields: id, parent, device, root within the file system, mount point, ….
+        let mut fields = line.split(' ').skip(3);
+        Some((fields.next()?, unescape(fields.next()?)))
+    })
 }
 
 /// Decodes the octal escapes that the kernel uses for spaces, tabs, newlines and backslashes.

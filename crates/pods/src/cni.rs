@@ -63,8 +63,8 @@ impl InstallError {
         }
         if sweep::is_removed(dir) {
             return "that directory was removed on the host, and the agent's container still has the \
-                 removed one mounted: delete the agent's pod on this node, so that its \
-                 replacement mounts the new directory"
+                 removed one mounted: the agent exits within 10 s, so that its next container \
+                 mounts the new directory. If it does not, delete the agent's pod on this node"
                 .to_owned();
         }
         if self.source.kind() == io::ErrorKind::StorageFull {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use weft_api::Token;
 use weft_cluster::leases::journal::JournalContents;
 use weft_cluster::leases::{
-    AllocationGate, BackendError, IpamService, LeaseMetadata, LedgerClient, now_ms,
+    AllocationGate, BackendError, IpamService, LeaseMetadata, LedgerClient, now_ms, own_key,
 };
 use weft_config::Config;
 use weft_dataplane::{DataplaneError, DataplaneHandle, WiredPod};
@@ -221,12 +221,20 @@ pub(crate) fn is_removed(dir: &Path) -> bool {
     fs::metadata(dir).is_ok_and(|dir| dir.nlink() == 0)
 }
 
+/// Returns true if the interfaces' aliases have everything that the leases need. They lack host
+/// ports, containers' names, and the addresses from the `/ip` API.
+pub fn can_rebuild_leases(ipam: &IpamService) -> bool {
+    let leases = ipam.leases();
+    let mut others = leases.iter().filter(|lease| lease.key != own_key());
+    others.all(|lease| {
+        !lease.host_ifname.is_empty() && lease.port_mappings.is_empty() && lease.names.is_empty()
+    })
+}
+
 /// Restores the files in `RUN_DIR` that the plugin and the agent's next run need. Returns a
 /// condition if that fails.
 fn restore_files(config: &Config, token: &Token, ipam: &IpamService) -> Option<Condition> {
     let run_dir = &config.run_dir;
-    // The agent does not exit in this case, because the leases' host ports now exist only in its
-    // memory.
     if is_removed(run_dir) {
         return Some(run_dir_removed(config));
     }

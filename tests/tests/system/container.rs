@@ -201,8 +201,31 @@ fn the_privileges_of_the_manifest_are_sufficient() -> Result {
     println!("{} pings during the update, lost {:?}", tally.sent, tally.lost);
     ensure!(tally.lost.is_empty(), "lost {:?} of {}", tally.lost, tally.sent);
 
-    // Remove the directory mounted as `RUN_DIR` on the host. No file can be created in it any more.
-    std::fs::remove_dir_all(nodes[0].spec().run_dir())?;
+    // The agent exits when the host replaces a mounted directory, so that it gets a new container.
+    let spec = nodes[0].spec();
+    for (directory, is_renamed) in
+        [(spec.bin_dir(), false), (spec.conf_dir(), true), (spec.run_dir(), false)]
+    {
+        if is_renamed {
+            std::fs::rename(&directory, directory.with_extension("old"))?;
+        } else {
+            std::fs::remove_dir_all(&directory)?;
+        }
+        wait_until("the agent to exit", CONTAINER_TIMEOUT, || {
+            Ok(runtimes[0].logs("weft")?.contains("the next container mounts the new one"))
+        })?;
+        ensure!(runtimes[0].run(&["wait", "weft"])? != "0");
+        runtimes[0].remove("weft")?;
+        start_agent(&runtimes[0], nodes[0])?;
+        wait_ready(&runtimes[0], nodes[0])?;
+        attach(nodes[0])?.wait_ping(there.address(), CONTAINER_TIMEOUT)?;
+    }
+
+    // An address from the `/ip` API would be lost with `RUN_DIR`, so the agent waits.
+    let token = std::fs::read_to_string(spec.run_dir().join(weft_proto::names::TOKEN_FILE))?;
+    let allocate = || http::request(spec.http(), "POST", "/ip/vm", Some(token.trim()), b"");
+    ensure!(nodes[0].netns().run(allocate)??.code == 200);
+    std::fs::remove_dir_all(spec.run_dir())?;
     wait_until("the RunDirRemoved condition", CONTAINER_TIMEOUT, || {
         let status: Status = get(nodes[0], "/v1/status")?.json()?;
         Ok(status.conditions.iter().any(|c| c.reason == Reason::RunDirRemoved))
