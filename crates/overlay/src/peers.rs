@@ -2,7 +2,7 @@
 //! while no peer responds can still program its routes. `addresses.rs` explains why it has a
 //! separate file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -40,15 +40,46 @@ fn is_live(member: &Member) -> bool {
     member.liveness != Liveness::Dead
 }
 
-/// Returns those of `addresses` that belong to live nodes, including this one.
-fn addresses_in_use(view: &MeshView, addresses: impl Iterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
-    let addresses: BTreeSet<IpAddr> = addresses.collect();
-    if addresses.is_empty() {
-        return addresses;
+/// A node that does not respond, and the addresses that it may have.
+struct SilentNode<'a> {
+    node: NodeId,
+    cached: Option<&'a Vec<IpAddr>>,
+    addresses: &'a [IpAddr],
+    /// The ledger position in its record. A machine's is higher than that of one that it replaced.
+    position: Option<u64>,
+}
+
+impl SilentNode<'_> {
+    /// Ranks this node among the silent nodes that claim `address`. The highest had it last. A node
+    /// that only the cache knows keeps its addresses.
+    fn rank(&self, address: &IpAddr) -> (u64, bool, NodeId) {
+        let has_address = self.cached.is_some_and(|cached| cached.contains(address));
+        (self.position.unwrap_or(u64::MAX), has_address, self.node)
     }
-    let live = view.members.values().filter(|member| is_live(member));
-    let theirs = live.flat_map(|member| member.record.underlay.iter().copied());
-    theirs.filter(|address| addresses.contains(address)).collect()
+}
+
+/// Returns the silent node that each of their addresses belongs to. The addresses of live nodes,
+/// including this one, are omitted.
+fn silent_owners(view: &MeshView, silent: &[SilentNode<'_>]) -> BTreeMap<IpAddr, NodeId> {
+    let mut claimants: BTreeMap<IpAddr, Vec<&SilentNode<'_>>> = BTreeMap::new();
+    for node in silent {
+        for address in node.addresses {
+            claimants.entry(*address).or_default().push(node);
+        }
+    }
+    if !claimants.is_empty() {
+        let live = view.members.values().filter(|member| is_live(member));
+        for address in live.flat_map(|member| &member.record.underlay) {
+            claimants.remove(address);
+        }
+    }
+    let owner = |(address, nodes): (IpAddr, Vec<&SilentNode<'_>>)| {
+        // A node that has lost its addresses needs a rival to prove that it had one later.
+        let has_lost = |node: &&SilentNode<'_>| node.cached.is_some_and(Vec::is_empty);
+        let best = nodes.iter().max_by_key(|node| node.rank(&address))?;
+        (!nodes.iter().all(has_lost)).then_some((address, best.node))
+    };
+    claimants.into_iter().filter_map(owner).collect()
 }
 
 /// Minimum interval between two writes of a file that has an entry for each member.
@@ -58,6 +89,7 @@ pub const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct PeerCache {
     path: PathBuf,
+    /// A node that has lost all of its addresses to other nodes has an empty list.
     known: BTreeMap<NodeId, Vec<IpAddr>>,
     /// Cached nodes that were absent from the mesh view at the last update.
     not_in_view: Vec<NodeId>,
@@ -75,8 +107,8 @@ impl PeerCache {
     /// Updates the cache from the mesh view, and returns true if it changed.
     ///
     /// A dead node's address may have been reassigned to another machine, by DHCP or with new
-    /// hardware. The live node then wins; otherwise packets for it would be addressed to the dead
-    /// one.
+    /// hardware. An address belongs to the node that last proved to have it, even after that node
+    /// has fallen silent too. Otherwise its packets would be addressed to the dead one.
     pub fn update(&mut self, view: &MeshView, me: NodeId) -> bool {
         let (mut changes, mut silent) = (Vec::new(), Vec::new());
         self.not_in_view.clear();
@@ -91,30 +123,26 @@ impl PeerCache {
                 member.map(|member| &member.record.underlay).filter(|all| !all.is_empty());
             if member.is_some_and(is_live) {
                 let moved = published.filter(|published| known != Some(*published));
-                changes.extend(moved.map(|published| (*node, Some(published.clone()))));
+                changes.extend(moved.map(|published| (*node, published.clone())));
             } else {
-                silent.extend(published.or(known).map(|underlay| (*node, known, underlay)));
+                silent.extend(published.or(known).map(|addresses| SilentNode {
+                    node: *node,
+                    cached: known,
+                    addresses,
+                    position: member.map(|member| member.record.ledger_index),
+                }));
             }
         }
-        let taken = addresses_in_use(
-            view,
-            silent.iter().flat_map(|(.., underlay)| underlay.iter().copied()),
-        );
-        for (node, known, underlay) in silent {
-            let remaining = underlay.iter().copied().filter(|address| !taken.contains(address));
-            let remaining =
-                Some(remaining.collect::<Vec<_>>()).filter(|remaining| !remaining.is_empty());
-            if known != remaining.as_ref() {
-                changes.push((node, remaining));
+        let owners = silent_owners(view, &silent);
+        for SilentNode { node, cached, addresses, .. } in silent {
+            let owned = addresses.iter().filter(|address| owners.get(address) == Some(&node));
+            let owned: Vec<IpAddr> = owned.copied().collect();
+            if cached != Some(&owned) {
+                changes.push((node, owned));
             }
         }
         let changed = !changes.is_empty();
-        for (node, underlay) in changes {
-            match underlay {
-                Some(underlay) => drop(self.known.insert(node, underlay)),
-                None => drop(self.known.remove(&node)),
-            }
-        }
+        self.known.extend(changes);
         changed
     }
 
@@ -148,13 +176,19 @@ impl PeerCache {
         known.iter().find(|ip| ip.is_ipv6() == ipv6).copied()
     }
 
+    /// Returns true if all addresses of `node` now belong to other nodes.
+    pub(crate) fn has_lost_addresses(&self, node: NodeId) -> bool {
+        self.known.get(&node).is_some_and(Vec::is_empty)
+    }
+
     /// Returns the address of `node` in the family that `address` is not in.
     pub(crate) fn address_in_other_family(&self, node: NodeId, address: IpAddr) -> Option<IpAddr> {
         self.known.get(&node)?.iter().find(|other| other.is_ipv6() != address.is_ipv6()).copied()
     }
 
     /// Returns the last known addresses of all peers.
-    pub fn into_addresses(self) -> BTreeMap<NodeId, Vec<IpAddr>> {
+    pub fn into_addresses(mut self) -> BTreeMap<NodeId, Vec<IpAddr>> {
+        self.known.retain(|_, addresses| !addresses.is_empty());
         self.known
     }
 
@@ -181,6 +215,7 @@ impl PeerCache {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::sync::Arc;
 
     use proptest::prelude::*;
@@ -224,31 +259,39 @@ mod tests {
         assert_eq!((cache.address(a, &own), cache.address(b, &own)), (None, ip3));
     }
 
-    /// Reference implementation: computes the expected cache entry separately for each node.
-    fn expected_entries(
-        known: &BTreeMap<NodeId, Vec<IpAddr>>,
-        view: &MeshView,
-        me: NodeId,
-    ) -> BTreeMap<NodeId, Vec<IpAddr>> {
-        let live = view.members.iter().filter(|(node, _)| view.is_alive(**node));
-        let live: Vec<_> = live.flat_map(|(_, m)| m.record.underlay.clone()).collect();
-        let nodes: BTreeSet<_> = known.keys().chain(view.members.keys()).copied().collect();
-        let address = |node: &NodeId| {
-            let known = known.get(node).cloned().unwrap_or_default();
-            let member = view.members.get(node).filter(|_| *node != me);
-            let published = member.map(|m| m.record.underlay.clone()).filter(|all| !all.is_empty());
-            let mut at = published.unwrap_or(known);
-            at.retain(|ip| *node == me || view.is_alive(*node) || !live.contains(ip));
-            at
-        };
-        let all = nodes.into_iter().map(|node| (node, address(&node)));
-        all.filter(|(_, at)| !at.is_empty()).collect()
+    #[test]
+    fn a_silent_node_never_takes_an_address_back() {
+        use Liveness::{Alive, Dead};
+        let (me, address) = (NodeId([1; 16]), "192.0.2.2");
+        for (old, new) in [(2, 3), (3, 2)] {
+            let owners = |cache: &PeerCache| cache.clone().into_addresses().into_keys();
+            let mut cache = PeerCache::in_memory([]);
+            cache.update(&view(&[(old, address, Dead), (new, address, Alive)]), me);
+            assert!(!cache.update(&view(&[(old, address, Dead), (new, address, Dead)]), me));
+            // After a restart, gossip may bring the old node's record first.
+            assert!(!cache.update(&view(&[(old, address, Dead)]), me));
+            assert!(owners(&cache).eq([NodeId([new; 16])]));
+            cache.retain_members(|node| node == NodeId([old; 16]));
+            assert!(!cache.update(&view(&[(old, address, Dead)]), me));
+            assert!(cache.update(&view(&[(old, address, Alive)]), me));
+
+            // This node has missed the replacement, or has joined since.
+            let mut both = view(&[(old, address, Dead), (new, address, Dead)]);
+            let record = &mut both.members.get_mut(&NodeId([new; 16])).unwrap().record;
+            Arc::make_mut(record).ledger_index += 1;
+            // It may also have taken the old node for alive when the new one stopped.
+            let mut mistaken = PeerCache::in_memory([]);
+            mistaken.update(&view(&[(old, address, Alive), (new, address, Dead)]), me);
+            for mut cache in [cache, mistaken, PeerCache::in_memory([])] {
+                cache.update(&both, me);
+                assert!(owners(&cache).eq([NodeId([new; 16])]));
+            }
+        }
     }
 
     proptest! {
-        /// `update` uses a merge join; this compares it with a lookup for each node.
         #[test]
-        fn the_cache_holds_the_latest_addresses_from_the_mesh(
+        fn live_nodes_have_their_addresses_and_silent_nodes_share_none(
             views in prop::collection::vec(
                 (
                     prop::collection::btree_map(
@@ -272,11 +315,32 @@ mod tests {
                     (node(n), Member { record: Arc::new(record), liveness })
                 };
                 let view = MeshView { members: members.into_iter().map(member).collect() };
-                let mut expected = expected_entries(&cache.known, &view, node(0));
-                let changed = expected != cache.known;
-                prop_assert_eq!(cache.update(&view, node(0)), changed);
-                prop_assert_eq!(&cache.known, &expected);
+                let before = cache.known.clone();
+                let changed = cache.update(&view, node(0));
+                prop_assert_eq!(changed, cache.known != before);
+                let live = view.members.iter().filter(|(_, member)| is_live(member));
+                let mut taken = BTreeSet::new();
+                for (live, member) in live {
+                    let published = &member.record.underlay;
+                    taken.extend(published.iter().copied());
+                    if *live != node(0) && !published.is_empty() {
+                        prop_assert_eq!(&cache.known[live], published);
+                    }
+                }
+                let silent = |n: &NodeId| *n != node(0) && !view.is_alive(*n);
+                for (_, addresses) in cache.known.iter().filter(|(n, _)| silent(n)) {
+                    for address in BTreeSet::from_iter(addresses) {
+                        prop_assert!(taken.insert(*address), "{address} has two owners");
+                    }
+                }
+                // No address is left without an owner, unless its node has lost all of its own.
+                for (n, member) in view.members.iter().filter(|(n, _)| silent(n)) {
+                    let has_lost_all = before.get(n).is_some_and(Vec::is_empty);
+                    let is_owned = member.record.underlay.iter().all(|at| taken.contains(at));
+                    prop_assert!(has_lost_all || is_owned);
+                }
                 let is_member = |n: NodeId| joined.iter().any(|joined| node(*joined) == n);
+                let mut expected = cache.known.clone();
                 cache.retain_members(is_member);
                 expected.retain(|n, _| is_member(*n) || view.members.contains_key(n));
                 prop_assert_eq!(&cache.known, &expected);

@@ -58,6 +58,8 @@ pub fn peers(
                 let other_underlay = peer_cache.address_in_other_family(*owner, underlay);
                 peers.push((*owner, PeerIntent { underlay, other_underlay, blocks, relay: None }));
             }
+            // Another machine has the address now, and `PeerDead` reports the node.
+            None if peer_cache.has_lost_addresses(*owner) => {}
             None => unknown.push(*owner),
         }
     }
