@@ -163,7 +163,11 @@ impl StatusReporter {
         all.extend(self.features.iter().flat_map(|feature| feature.conditions()));
         all.extend(self.rollout.condition());
         let ledger = self.consensus.ledger();
-        all.extend(self.monitor.unknown_address_condition(&ledger, self.kubernetes.is_some()));
+        all.extend(self.monitor.unknown_address_condition(
+            &ledger,
+            &self.mesh.view(),
+            self.kubernetes.is_some(),
+        ));
         all.extend(weft_health::settings::unknown_variables(&self.config));
         all.extend(open_mesh(mesh.keyed, self.config.mesh_port));
         let rejections = self.mesh.rejections();
@@ -201,9 +205,9 @@ impl StatusReporter {
     ) -> Vec<Condition> {
         let missing =
             |id: &str| id.parse().is_ok_and(|node| self.addresses.is_member_missing(node));
-        let (missing, recent): (Vec<_>, Vec<_>) = unresponsive_members(&mesh.members, ledger)
-            .into_iter()
-            .partition(|member| missing(&member.id));
+        let unresponsive = unresponsive_members(&mesh.members, ledger, &self.config.node_name);
+        let (missing, recent): (Vec<_>, Vec<_>) =
+            unresponsive.into_iter().partition(|member| missing(&member.id));
         let rejected = rejections.iter().filter(|r| r.code != Failure::CLONE);
         let rejected = rejected.filter_map(|r| (context.member_name)(r.node?)).collect();
         let silent = UnresponsiveMembers { missing, recent, rejected, has_quorum };

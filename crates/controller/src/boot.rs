@@ -325,6 +325,7 @@ fn build_params(config: &Config, kube: Kube, store: Store, known: JoinInfo) -> B
             events: Emitter::new(kube.clone()),
             kube,
             departures: Mutex::new(departures),
+            awaited_nodes: Mutex::default(),
             store: Arc::new(store),
             static_peers: has_static_peers(config),
             bootstrap_role: known.bootstrap_role.clone().unwrap_or(BootstrapMode::Observer),

@@ -1,7 +1,7 @@
 //! The connection to the API server, and the state that the startup passes on to the background
 //! tasks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,6 +14,7 @@ use weft_kube::Kube;
 use weft_kube::cache::{Cache, Store};
 use weft_kube::departed::DepartureTracker;
 use weft_kube::events::Emitter;
+use weft_kube::succession::NodeAgent;
 use weft_overlay::underlay::sockaddr_ip;
 use weft_pods::foreign_addresses::UsedNetworks;
 use weft_proto::id::NodeId;
@@ -27,6 +28,8 @@ pub struct KubeContext {
     pub(crate) store: Arc<Store>,
     /// Tracks members whose Node objects are gone, as observed by this node.
     pub(crate) departures: Mutex<DepartureTracker>,
+    /// The Nodes of the unresponsive agents that keep this node from rebuilding the quorum.
+    pub(crate) awaited_nodes: Mutex<BTreeMap<String, NodeAgent>>,
     /// True if the peers and the bootstrap role come from the configuration.
     pub(crate) static_peers: bool,
     /// The bootstrap role with which this run started.

@@ -10,12 +10,13 @@ use weft_cluster::leases::BackendError;
 use weft_host::rate_limit::LogSampler;
 use weft_host::{aligned_timer, lock};
 use weft_kube::departed::Nodes;
-use weft_proto::api::{Condition, Reason};
+use weft_kube::succession::Member;
+use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
 
 use crate::context::KubeContext;
 use crate::handles::Controller;
-use crate::{conditions, node_lifetimes, recovery};
+use crate::{conditions, node_lifetimes};
 
 /// Interval between checks for departed members.
 pub const DEPARTURE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,9 +25,10 @@ const MAX_CONCURRENT_EVICTIONS: usize = 64;
 /// Delay before a rejected eviction is retried.
 const EVICTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Members whose eviction was rejected, with the time of the rejection and the condition to report.
+/// Members whose eviction was rejected because their agents still respond, with the time of the
+/// rejection.
 #[derive(Default)]
-struct RejectedEvictions(BTreeMap<NodeId, (Instant, Condition)>);
+struct RejectedEvictions(BTreeMap<NodeId, Instant>);
 
 impl RejectedEvictions {
     /// Returns the next members to evict among those whose Nodes were deleted (`gone`). Skips
@@ -36,7 +38,7 @@ impl RejectedEvictions {
         let in_cooldown = |node: &NodeId| {
             self.0
                 .get(node)
-                .is_some_and(|(at, _)| now.saturating_duration_since(*at) < EVICTION_RETRY_DELAY)
+                .is_some_and(|at| now.saturating_duration_since(*at) < EVICTION_RETRY_DELAY)
         };
         gone.iter()
             .filter(|node| !in_cooldown(node))
@@ -46,15 +48,10 @@ impl RejectedEvictions {
     }
 }
 
-/// Evicts the members whose Nodes were deleted, and runs automatic quorum recovery. Runs forever.
-/// Does nothing without Kubernetes.
+/// Watches the Nodes whenever this node is a voter, and evicts the members that are gone. Runs
+/// forever.
 pub(crate) async fn run(controller: Arc<Controller>) {
-    let ctx = &*controller.context;
-    tokio::join!(watch_while_voter(&controller, ctx), recovery::run(&controller, ctx));
-}
-
-/// Watches the Nodes whenever this node is a voter.
-async fn watch_while_voter(controller: &Arc<Controller>, ctx: &KubeContext) {
+    let (controller, ctx) = (&controller, &*controller.context);
     loop {
         while !controller.is_voter() || ctx.is_unconfirmed() {
             aligned_timer::wait_at_most(DEPARTURE_CHECK_INTERVAL).await;
@@ -78,10 +75,10 @@ async fn evict_departed(controller: &Arc<Controller>, ctx: &KubeContext, nodes: 
     let (mut rejected, log_sampler) = (RejectedEvictions::default(), Mutex::default());
     while controller.is_voter() && !ctx.is_unconfirmed() {
         let nodes = lock(nodes).snapshot();
+        let members = controller.members();
         let (verdict, changed) = {
             let mut tracker = ctx.departures();
-            let (name, members) = (ctx.kube.node_name(), controller.members());
-            let verdict = tracker.evaluate(&nodes, name, &members, Instant::now());
+            let verdict = tracker.evaluate(&nodes, ctx.kube.node_name(), &members, Instant::now());
             let changed = *tracker.had_node() != ctx.store.get().had_node;
             (verdict, changed.then(|| tracker.had_node().clone()))
         };
@@ -90,14 +87,14 @@ async fn evict_departed(controller: &Arc<Controller>, ctx: &KubeContext, nodes: 
         }
         if controller.consensus.is_leader() {
             let due = rejected.due(&verdict.evict, Instant::now());
-            let blocked = rejected.0.values().next().map(|(_, condition)| condition.clone());
-            controller
-                .conditions
-                .set(Reason::NodeGone, conditions::node_gone(&verdict.alive).or(blocked));
+            let responding = rejected.0.keys().filter_map(|node| members.get(node));
+            let mut alive = verdict.alive;
+            alive.extend(responding.map(|member| member.name.clone()));
+            controller.conditions.set(Reason::NodeGone, conditions::node_gone(&alive));
             // Evict concurrently: each eviction takes seconds, during which no other departure is
             // noticed.
-            let evicted =
-                join_all(due.into_iter().map(|n| evict(controller, ctx, n, &log_sampler))).await;
+            let due = due.into_iter().filter_map(|node| Some((node, members.get(&node)?)));
+            let evicted = join_all(due.map(|due| evict(controller, ctx, due, &log_sampler))).await;
             rejected.0.extend(evicted.into_iter().flatten());
         } else {
             controller.conditions.set(Reason::NodeGone, None);
@@ -106,28 +103,29 @@ async fn evict_departed(controller: &Arc<Controller>, ctx: &KubeContext, nodes: 
     }
 }
 
-/// Evicts a member, or returns why it must stay. `log_sampler` rate-limits the warnings about
-/// failed attempts.
+/// Evicts a member. Returns its ID and the time if the eviction is rejected. `log_sampler`
+/// rate-limits the warnings about failed attempts.
 async fn evict(
     controller: &Controller,
     ctx: &KubeContext,
-    node: NodeId,
+    (node, member): (NodeId, &Member),
     log_sampler: &Mutex<LogSampler>,
-) -> Option<(NodeId, (Instant, Condition))> {
-    let name = controller.consensus.ledger().member(node).map(|m| m.name.clone())?;
+) -> Option<(NodeId, Instant)> {
+    let name = member.name.as_str();
     // The watch may be stale, so confirm with the API server.
-    match ctx.kube.node_exists(&name).await {
-        Ok(false) => {}
-        Ok(true) => return None,
+    match ctx.kube.node_agent(name).await {
+        Ok(agent) if member.is_gone(agent.as_ref()) => {}
+        Ok(_) => return None,
         Err(e) => {
             tracing::debug!(name, "not evicting the member: cannot query its Node: {e}");
             return None;
         }
     }
-    match controller.membership.evict_member(node, &name, false).await {
-        Ok(_) => tracing::info!(%node, name, "evicted: its Node was deleted and it is not alive"),
+    match controller.membership.evict_gone_member(node, name).await {
+        Ok(_) => tracing::info!(%node, name, "evicted: it has lost its Node and is not alive"),
         Err(BackendError::Conflict(why)) => {
-            return Some((node, (Instant::now(), conditions::eviction_blocked(&name, &why))));
+            tracing::debug!(name, "not evicting the member: {why}");
+            return Some((node, Instant::now()));
         }
         Err(e) => {
             let times = lock(log_sampler).add(1, Instant::now());
@@ -150,8 +148,7 @@ mod tests {
         let mut rejected = RejectedEvictions::default();
         let first = rejected.due(&gone, start);
         assert_eq!(first, gone[..MAX_CONCURRENT_EVICTIONS]);
-        let blocked = |node| (node, (start, conditions::eviction_blocked("n3", "it may live")));
-        rejected.0.extend(first.into_iter().map(blocked));
+        rejected.0.extend(first.into_iter().map(|node| (node, start)));
         assert_eq!(rejected.due(&gone, start), gone[MAX_CONCURRENT_EVICTIONS..]);
         assert_eq!(
             rejected.due(&gone, start + EVICTION_RETRY_DELAY),

@@ -1,5 +1,6 @@
 //! The handles that the controller's tasks use.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,9 +12,10 @@ use weft_cluster::leases::IpamService;
 use weft_config::Config;
 use weft_health::Conditions;
 use weft_health::restart::RestartRequests;
-use weft_kube::departed::Member;
+use weft_ipam::Ledger;
+use weft_kube::succession::Member;
 use weft_mesh::MeshHandle;
-use weft_mesh::net::PeerNet;
+use weft_mesh::net::{MeshView, PeerNet};
 use weft_overlay::membership::Membership;
 use weft_overlay::probe::driver::ProbeDriver;
 use weft_proto::id::NodeId;
@@ -56,10 +58,17 @@ impl Controller {
     }
 
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
-        let view = self.mesh.view();
-        let ledger = self.consensus.ledger();
-        let member =
-            |name: &str, node| Member { name: name.to_owned(), alive: view.is_alive(node) };
-        ledger.members().map(|(node, m)| (node, member(&m.name, node))).collect()
+        members(&self.consensus.ledger(), &self.mesh.view())
     }
+}
+
+/// Returns the members of the ledger, with what the mesh knows about them.
+pub fn members(ledger: &Ledger, view: &MeshView) -> BTreeMap<NodeId, Member> {
+    let live_names = LazyCell::new(|| view.live_names());
+    let members = ledger.members().map(|(node, member)| {
+        let (name, alive) = (member.name.clone(), view.is_alive(node));
+        let successor = if alive { None } else { (*live_names).get(name.as_str()).copied() };
+        (node, Member { name, alive, successor, joined_at: member.joined_at })
+    });
+    members.collect()
 }

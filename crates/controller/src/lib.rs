@@ -13,6 +13,7 @@ mod context;
 pub mod departures;
 pub mod external_host;
 mod handles;
+mod lost_quorum;
 mod missing_agents;
 mod node_lifetimes;
 mod own_node;
@@ -21,6 +22,7 @@ pub mod publish_events;
 mod recovery;
 mod round;
 mod unread_cni_config;
+mod voter_record;
 
 use std::sync::Arc;
 
@@ -33,7 +35,7 @@ pub use boot::{
 };
 pub use conditions::access_denied;
 pub use context::{BootstrapClaim, KubeContext};
-pub use handles::Controller;
+pub use handles::{Controller, members};
 
 /// Adds the controller's tasks to `tasks`.
 pub fn add_tasks(controller: Controller, tasks: &mut PendingTasks) {
@@ -44,6 +46,7 @@ pub fn add_tasks(controller: Controller, tasks: &mut PendingTasks) {
         return;
     }
     tasks.add(departures::run(controller.clone()));
+    tasks.add(recovery::run(controller.clone()));
     tasks.add(missing_agents::run(controller.clone()));
     tasks.add(publish_events::run(controller));
 }

@@ -26,6 +26,9 @@ const UNREADY_GRACE_PERIOD: Duration = Duration::from_secs(120);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of corrections of `NetworkUnavailable` after which the conflict counts as persistent.
 const CONFLICT_THRESHOLD: usize = 3;
+/// How long the Node must belong to this machine before the agent disputes the name with a member
+/// again. A running member would have annotated the Node several times by then.
+const NAME_RETRY_DELAY: Duration = Duration::from_secs(45);
 
 /// State kept between reconciliations of this node's Node object.
 #[derive(Default)]
@@ -34,6 +37,8 @@ pub(crate) struct OwnNodeState {
     /// Since when pods have been unable to start on this node.
     unready_since: Option<Instant>,
     conflict: ConditionConflict,
+    /// Since when the Node has had this agent's ID and this machine's address.
+    owned_since: Option<Instant>,
 }
 
 /// Detects another controller that keeps setting `NetworkUnavailable` while this agent keeps
@@ -89,6 +94,15 @@ impl OwnNodeState {
             .map_or(next, |deadline| deadline.min(next))
     }
 
+    /// Records whether the Node belongs to this machine. Returns true once for each
+    /// [`NAME_RETRY_DELAY`] throughout which it has.
+    fn has_kept_node(&mut self, is_owned: bool, now: Instant) -> bool {
+        self.owned_since = is_owned.then(|| self.owned_since.unwrap_or(now));
+        let is_due =
+            |since: &mut Instant| now.saturating_duration_since(*since) >= NAME_RETRY_DELAY;
+        self.owned_since.take_if(is_due).is_some()
+    }
+
     /// Returns true if pods have been unable to start for the whole grace period.
     fn is_down(&mut self, ready: bool, now: Instant) -> bool {
         if ready {
@@ -121,6 +135,13 @@ pub(crate) async fn reconcile(
     let installed = controller.config.cni_conf_dir.as_deref().filter(|_| ready);
     controller.conditions.set(Reason::CniUnread, state.cni_config.update(&own, installed, now));
     follow_address(controller, ctx, &own).await;
+    // The machine that this one replaces may have been running when this agent started.
+    let is_owned = cluster.is_none()
+        && own.agent_id() == Some(controller.me)
+        && !local_addresses(&own.internal_ips()).is_empty();
+    if state.has_kept_node(is_owned, now) {
+        controller.mesh.retry_name();
+    }
     let down = state.is_down(ready, now);
     let network = if ready {
         NetworkReport::Up
@@ -237,6 +258,15 @@ mod tests {
         assert_eq!(state.next_check(later), later);
         assert!(!state.is_down(false, start + UNREADY_GRACE_PERIOD));
         assert!(state.is_down(false, start + 2 * UNREADY_GRACE_PERIOD));
+    }
+
+    #[test]
+    fn the_name_is_disputed_again_only_while_no_other_agent_claims_the_node() {
+        let (start, mut state) = (Instant::now(), OwnNodeState::default());
+        let mut observe =
+            |s, is_owned| state.has_kept_node(is_owned, start + Duration::from_secs(s));
+        assert!(!observe(0, true) && !observe(30, false) && !observe(50, true));
+        assert!(!observe(90, true) && observe(100, true) && !observe(110, true));
     }
 
     #[test]

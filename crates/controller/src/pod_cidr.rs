@@ -5,6 +5,7 @@
 //! Nodes may then see different values; the bootstrapping node's value wins, and the others restart
 //! with it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -45,6 +46,19 @@ pub fn is_automatic(config: &Config) -> bool {
 /// Returns the pod CIDRs with which the cluster was bootstrapped, before any `agent grow`.
 pub(crate) fn initial_ranges(ledger: &Ledger) -> &[IpNet] {
     ledger.former_ranges().first().map_or(ledger.ranges(), Vec::as_slice)
+}
+
+/// Returns the pod CIDRs that `agent grow` has added.
+pub(crate) fn added_ranges(ledger: &Ledger) -> Vec<IpNet> {
+    let initial = initial_ranges(ledger);
+    ledger.ranges().iter().copied().filter(|range| !initial.contains(range)).collect()
+}
+
+/// Returns the pod CIDRs to add to the `configured` ones when the recorded cluster continues with
+/// an empty ledger. There are none if the operator has chosen another pod CIDR for the new nodes.
+pub(crate) fn added_ranges_for(record: &Record, configured: &[IpNet]) -> Vec<IpNet> {
+    let is_unchanged = BTreeSet::from_iter(&record.pod_cidrs) == BTreeSet::from_iter(configured);
+    if is_unchanged { record.added_cidrs.clone() } else { Vec::new() }
 }
 
 /// Returns the pod CIDRs that a new node needs to join the cluster that this record (the ConfigMap

@@ -1,7 +1,7 @@
 //! The periodic reconcile loop for this node's Node, the Secret and the ConfigMap (the cluster
 //! record).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use weft_cluster::consensus::BootstrapMode;
 use weft_config::ServiceProxyMode;
-use weft_host::aligned_timer;
+use weft_host::{aligned_timer, lock};
 use weft_kube::bootstrap::{BootstrapCandidate, BootstrapStep, Record};
 use weft_kube::cache::Cache;
 use weft_kube::contacts::{self, contact};
+use weft_kube::node::Node;
 use weft_kube::record::VersionedRecord;
+use weft_kube::succession::NodeAgent;
 use weft_kube::{KubeError, proxy, timing};
 use weft_mesh::PeerRejection;
 use weft_mesh::net::PeerNet;
@@ -27,11 +29,15 @@ use crate::boot::{RecordTracker, mountinfo};
 use crate::cluster_change::{has_moved, leave_cluster, resolve_cluster_mismatch};
 use crate::context::KubeContext;
 use crate::handles::Controller;
-use crate::{apiserver_fallback, conditions, external_host, own_node, pod_cidr};
+use crate::{
+    apiserver_fallback, conditions, external_host, own_node, pod_cidr, recovery, voter_record,
+};
 
 /// Interval between checks for local changes that trigger an immediate reconciliation with the API
 /// server.
-const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const LOCAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The same interval while pods cannot start, because the scheduler waits for the Node's condition.
+const UNREADY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between the extra reads of the cluster key's Secret that a key mismatch with a
 /// peer triggers.
 const MIN_KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
@@ -48,6 +54,8 @@ struct LocalState {
     cluster: Option<ClusterId>,
     contacts: Vec<String>,
     leaving: Option<BTreeSet<NodeId>>,
+    /// See [`KubeContext::awaited_nodes`].
+    awaited_nodes: BTreeMap<String, NodeAgent>,
 }
 
 /// State that the Kubernetes reconcile loop keeps between its rounds.
@@ -153,7 +161,8 @@ pub(crate) async fn run(controller: Arc<Controller>) {
                 // The next round reports any error.
                 let _ = sync_keys(&controller, ctx, &mut state, &local).await;
             }
-            let tick = aligned_timer::next_within(LOCAL_POLL_INTERVAL).min(until);
+            let interval = if local.ready { LOCAL_POLL_INTERVAL } else { UNREADY_POLL_INTERVAL };
+            let tick = aligned_timer::next_within(interval).min(until);
             tokio::select! {
                 () = tokio::time::sleep_until(tick.into()) => {}
                 // Another task's request has succeeded, so the outage is over.
@@ -258,6 +267,7 @@ impl Controller {
             cluster: self.consensus.ledger().cluster(),
             contacts: if is_leader { self.voter_contacts() } else { Vec::new() },
             leaving: is_leader.then(|| self.context.leaving()).flatten(),
+            awaited_nodes: lock(&self.context.awaited_nodes).clone(),
         }
     }
 
@@ -450,8 +460,17 @@ async fn write_record(
     seen: Option<&VersionedRecord>,
     record: &Record,
 ) -> Result<(), KubeError> {
-    let pod_cidrs = pod_cidr::initial_ranges(&controller.consensus.ledger()).to_vec();
-    let record = &Record { pod_cidrs, ..record.clone() };
+    let ledger = controller.consensus.ledger();
+    let mut record = record.clone();
+    if seen.is_none_or(|seen| !seen.record.bootstrapped) {
+        // Without the voters, the cluster could not recover if they were lost right now.
+        record = voter_record::with_voters(controller, &record);
+    }
+    let record = &Record {
+        pod_cidrs: pod_cidr::initial_ranges(&ledger).to_vec(),
+        added_cidrs: pod_cidr::added_ranges(&ledger),
+        ..record
+    };
     if state.record.write(&ctx.kube, seen, record).await? {
         tracing::info!(contacts = record.contacts.join(" "), "wrote the cluster record");
         controller.consensus.set_leaving(record.leaving.clone());
@@ -473,6 +492,7 @@ async fn follow_record(
     seen: Option<VersionedRecord>,
 ) -> Result<(), KubeError> {
     let Some(seen) = seen else { return Ok(()) };
+    recovery::report_missed(controller, &seen.record).await;
     let ledger = controller.consensus.ledger();
     let is_member = |node| ledger.member(node).is_some();
     // A node that is rejected for its pod CIDR may still have received the ledger.
@@ -487,11 +507,40 @@ async fn follow_record(
             .request(format!("the cluster has the pod CIDR {}", format_ranges(&cidrs)));
     }
     ctx.departures().learn(&seen.record.leaving, is_member, Instant::now());
+    let own: BTreeSet<String> =
+        controller.underlay.iter().map(|ip| contact(*ip, controller.config.mesh_port)).collect();
+    // A leader dials the recorded contacts too, because they may be those of a recovered cluster.
+    let mut desired: BTreeSet<String> = seen.record.contacts.iter().cloned().collect();
+    // A reinstalled machine may have a new address, and know none of the survivors.
+    let awaited = local.awaited_nodes.values().filter_map(|agent| agent.contact.clone());
+    desired.extend(awaited.take(contacts::TARGET_CONTACT_COUNT));
+    desired.retain(|target| !own.contains(target));
+    // While isolated, keep trying the earlier targets too.
+    if controller.is_isolated() {
+        desired.extend(state.targets.iter().cloned());
+    }
+    set_targets(controller, state, &desired);
+    let duplicate = detect_duplicate_ip(controller, ctx, local, &seen.record, &own).await;
+    let isolated = state.isolated_since.is_some_and(|since| since.elapsed() >= ISOLATION_TIMEOUT);
+    let unreachable = seen.record.bootstrapped
+        && local.cluster.is_none()
+        && (isolated || !local.awaited_nodes.is_empty())
+        && duplicate.is_none();
+    controller.conditions.set(Reason::PeerIsSelf, duplicate);
+    controller.conditions.set(
+        Reason::ClusterSilent,
+        unreachable.then(|| {
+            let awaited: Vec<&str> = local.awaited_nodes.keys().map(String::as_str).collect();
+            let port = controller.config.mesh_port;
+            conditions::cluster_unreachable(&ctx.kube, &seen.record, &awaited, port)
+        }),
+    );
     if local.is_leader && !local.contacts.is_empty() {
         let contacts = local.contacts.clone();
         let leaving = ctx.leaving().unwrap_or_else(|| seen.record.leaving.clone());
         if (&contacts, &leaving) != (&seen.record.contacts, &seen.record.leaving)
             || seen.record.pod_cidrs != pod_cidr::initial_ranges(&ledger)
+            || seen.record.added_cidrs != pod_cidr::added_ranges(&ledger)
         {
             let renewals = seen.record.renewals.saturating_add(1);
             let record = Record { contacts, leaving, renewals, ..seen.record.clone() };
@@ -501,31 +550,11 @@ async fn follow_record(
     // Move votes only after the leaving members are recorded, because the new voters need that
     // list.
     controller.consensus.set_leaving(seen.record.leaving.clone());
-    let own: BTreeSet<String> =
-        controller.underlay.iter().map(|ip| contact(*ip, controller.config.mesh_port)).collect();
-    let mut desired: BTreeSet<String> = seen.record.contacts.iter().cloned().collect();
-    desired.retain(|target| !own.contains(target));
-    // While isolated, keep trying the earlier targets too.
-    if controller.is_isolated() {
-        desired.extend(state.targets.iter().cloned());
-    }
-    set_targets(controller, state, &desired);
-    let duplicate = detect_duplicate_ip(controller, ctx, local, &seen.record, &own).await;
-    let isolated = state.isolated_since.is_some_and(|since| since.elapsed() >= ISOLATION_TIMEOUT);
-    let unreachable =
-        seen.record.bootstrapped && local.cluster.is_none() && isolated && duplicate.is_none();
-    controller.conditions.set(Reason::PeerIsSelf, duplicate);
-    controller.conditions.set(
-        Reason::ClusterSilent,
-        unreachable.then(|| {
-            conditions::cluster_unreachable(&ctx.kube, &seen.record, controller.config.mesh_port)
-        }),
-    );
     Ok(())
 }
 
 /// Returns a condition if every peer address in the ConfigMap `weft` is this node's own address,
-/// although the bootstrap node has a different name.
+/// although the bootstrap node has a different name and is still running.
 async fn detect_duplicate_ip(
     controller: &Controller,
     ctx: &KubeContext,
@@ -538,7 +567,8 @@ async fn detect_duplicate_ip(
     if local.cluster.is_some() || !only_self || record.bootstrapper == controller.config.node_name {
         return None;
     }
-    let bootstrapper = ctx.kube.node(&record.bootstrapper).await.ok().flatten()?;
+    let bootstrapper = ctx.kube.node(&record.bootstrapper).await.ok().flatten();
+    let bootstrapper = bootstrapper.filter(Node::is_ready)?;
     conditions::duplicate_node_ip(
         &record.bootstrapper,
         &bootstrapper.internal_ips(),
@@ -573,7 +603,6 @@ async fn discover_peers(
         local.cluster.is_none() || controller.consensus.ledger().members().count() > 1;
     if !(controller.is_isolated() && expects_peers) {
         (state.isolated_since, state.lists, state.next_list) = (None, 0, None);
-        controller.conditions.set(Reason::ClusterSilent, None);
         return Ok(());
     }
     let now = Instant::now();

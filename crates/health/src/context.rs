@@ -38,9 +38,22 @@ pub struct NodeContext<'a> {
     pub member_name: &'a dyn Fn(NodeId) -> Option<String>,
 }
 
-/// Returns the command that removes a node permanently. On Kubernetes it deletes the Node, because
-/// Kubernetes would keep relying on a Node that only weft has removed.
-pub fn removal_command(name: &str, kubernetes: bool) -> String {
-    let command = if kubernetes { "kubectl delete node" } else { "agent rmpeer" };
-    format!("`{command} {name}`")
+/// Says when and how to remove these unresponsive nodes. On Kubernetes, the command deletes the
+/// Node, because Kubernetes would keep relying on a Node that only weft has removed. A Node that is
+/// Ready has a running machine, whatever this node sees.
+pub fn removal_advice(names: &[impl AsRef<str>], kubernetes: bool) -> String {
+    let only = names.first().filter(|_| names.len() == 1).map(AsRef::as_ref);
+    match (only, kubernetes) {
+        (Some(name), true) => format!(
+            "if `kubectl get node {name}` shows NotReady and the machine is permanently gone: \
+             `kubectl delete node {name}`"
+        ),
+        (Some(name), false) => format!("if {name} is permanently gone: `agent rmpeer {name}`"),
+        (None, true) => {
+            "for each one that `kubectl get nodes` shows as NotReady and whose machine \
+             is permanently gone: `kubectl delete node NAME`"
+                .to_owned()
+        }
+        (None, false) => "for each node that is permanently gone: `agent rmpeer NAME`".to_owned(),
+    }
 }

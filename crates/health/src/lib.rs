@@ -25,7 +25,7 @@ pub mod tracker;
 
 pub use cluster::open_mesh;
 pub use context::{
-    MAX_LISTED_NODES, MAX_SETTLING_PERIOD, NodeContext, PEER_GRACE_PERIOD, removal_command,
+    MAX_LISTED_NODES, MAX_SETTLING_PERIOD, NodeContext, PEER_GRACE_PERIOD, removal_advice,
 };
 pub use evaluate::evaluate;
 pub use members::{UnresponsiveMembers, unresponsive_members};

@@ -1,19 +1,27 @@
 //! Conditions about cluster members that do not respond.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+
 use weft_host::text::{join_first, pluralize};
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 
-use crate::context::{MAX_LISTED_NODES, NodeContext, removal_command};
+use crate::context::{MAX_LISTED_NODES, NodeContext, removal_advice};
 
 /// Returns the ledger members that the mesh considers dead. Non-members are skipped, because they
-/// are neither expected to respond nor removable.
+/// are neither expected to respond nor removable. So are members whose name a live node has,
+/// because that node replaces them when it joins, and has their Node.
 pub fn unresponsive_members<'a>(
     members: &'a [MemberStatus],
     ledger: &Ledger,
+    own_name: &str,
 ) -> Vec<&'a MemberStatus> {
+    let live = || members.iter().filter(|m| !m.is_dead()).map(|m| m.name.as_str());
+    let live_names = LazyCell::new(|| live().chain([own_name]).collect::<BTreeSet<_>>());
+    let is_replaced = |m: &MemberStatus| live_names.contains(m.name.as_str());
     let known = |m: &MemberStatus| m.id.parse().is_ok_and(|node| ledger.member(node).is_some());
-    members.iter().filter(|m| m.is_dead() && known(m)).collect()
+    members.iter().filter(|m| m.is_dead() && known(m) && !is_replaced(m)).collect()
 }
 
 /// The unresponsive members, with the context needed to report them.
@@ -92,14 +100,7 @@ impl UnresponsiveMembers<'_> {
         let removal = match &removable[..] {
             [] => "do not remove a node whose pods still run".to_owned(),
             _ if !self.has_quorum => "nodes can be removed again once there is a quorum".to_owned(),
-            [name] => {
-                let subject = if one { "it" } else { name.as_str() };
-                format!("if {subject} is permanently gone: {}", removal_command(name, has_nodes))
-            }
-            _ => format!(
-                "for each node that is permanently gone: {}",
-                removal_command("NAME", has_nodes)
-            ),
+            all => removal_advice(all, has_nodes),
         };
         match (context.isolated && removable.len() == names.len(), one) {
             // In a two-node cluster, this node may be the one that is cut off.

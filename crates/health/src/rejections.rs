@@ -195,8 +195,8 @@ fn hint(culprit: Culprit, first: &PeerRejection, context: &NodeContext<'_>) -> S
         (Culprit::ThisNode | Culprit::Unknown, Failure::NAME) => {
             "if this node replaces an earlier node with the same name, wait a minute: it is \
              admitted once the old node is considered dead. If both have run at the same \
-             time, turn the old one off and restart this agent. Otherwise give this node a \
-             different NODE_NAME, move its STATE_DIR away, and restart its agent"
+             time, turn the old one off; without Kubernetes, also restart this agent. Otherwise \
+             give this node a different NODE_NAME, move its STATE_DIR away, and restart its agent"
                 .to_owned()
         }
         (Culprit::ThisNode | Culprit::Unknown, Failure::CLUSTER) => {

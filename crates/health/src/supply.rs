@@ -3,7 +3,7 @@
 use weft_cluster::leases::LeaseStats;
 use weft_proto::api::{Condition, Health, IpamStatus, Reason};
 
-use crate::context::removal_command;
+use crate::context::removal_advice;
 use crate::disk_space::run_dir_unwritable;
 
 /// Percentage of addresses in use at which operators are advised to add a range.
@@ -68,13 +68,8 @@ fn low_addresses_condition(ipam: &IpamStatus, kubernetes: bool) -> Option<Condit
         ipam.owners.iter().filter(|owner| !owner.alive).map(|owner| owner.name.as_str()).collect();
     let remove = match lost[..] {
         [] => String::new(),
-        [one] => {
-            let command = removal_command(one, kubernetes);
-            format!(". If {one} is permanently gone, removing it frees its addresses: {command}")
-        }
         _ => {
-            let command = removal_command("NAME", kubernetes);
-            format!(". Removing nodes that are permanently gone frees their addresses: {command}")
+            format!(". Removing a node frees its addresses; {}", removal_advice(&lost, kubernetes))
         }
     };
     let left = if left == 1 { "1 address is".to_owned() } else { format!("{left} addresses are") };

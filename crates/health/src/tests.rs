@@ -337,7 +337,11 @@ fn many_dead_peers_are_one_condition() {
     let five = dead(5, false, true, &[]).unwrap();
     assert_eq!(five.message, "nodes n1, n2, n3, n4, n5 do not answer; they own 15 blocks");
     assert!(five.hint.contains("`agent rmpeer NAME`") && five.about.len() == 5, "{five:?}");
-    assert_eq!(removal_command("n1", true), "`kubectl delete node n1`");
+    let advice = removal_advice(&["n1"], true);
+    assert!(
+        advice.contains("NotReady") && advice.ends_with("`kubectl delete node n1`"),
+        "{advice}"
+    );
     let all = dead(7, true, true, &[]).unwrap();
     assert!(all.message.contains("n5 and 2 more do not answer"), "{}", all.message);
     assert!(all.hint.starts_with("no other node responds") && !all.hint.contains("rmpeer"));
@@ -369,7 +373,7 @@ fn removal_is_not_suggested_for_a_node_whose_kernel_answers() {
         assert!(!agent.hint.contains('`'), "{agent:?}");
         let both = dead(&members, kubernetes);
         assert!(both.message.contains("kernel of n2 either. The machine is off"), "{both:?}");
-        assert!(both.hint.ends_with(&removal_command("n2", kubernetes)), "{both:?}");
+        assert!(both.hint.ends_with(&removal_advice(&["n2"], kubernetes)), "{both:?}");
     }
 }
 
@@ -412,9 +416,14 @@ fn only_ledger_members_count_as_unresponsive() {
         replace: false,
     };
     let ledger = ledger_of([found, join(1), join(2), join(3)]);
-    let names: Vec<_> =
-        unresponsive_members(&members, &ledger).iter().map(|m| m.name.as_str()).collect();
-    assert_eq!(names, ["n2"]);
+    let names = |members: &[MemberStatus]| {
+        let unresponsive = unresponsive_members(members, &ledger, "n0");
+        unresponsive.iter().map(|m| m.name.clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(names(&members), ["n2"]);
+    // The hint would advise deleting the Node of the machine that has replaced n2.
+    let successor = MemberStatus { name: "n2".to_owned(), ..member_status(5, "alive") };
+    assert!(names(&[&members[..], &[successor]].concat()).is_empty());
 }
 
 #[test]

@@ -5,7 +5,8 @@
 //! the record as bootstrapped (`founded`) before any other node can learn its address. Until then,
 //! another node may take over the claim: immediately if it has the same name (the bootstrap node
 //! lost its disk), or once the claim has not been renewed for [`CLAIM_TIMEOUT`]. After the record
-//! is marked, no node bootstraps again.
+//! is marked, no node bootstraps again: if all members are gone, a new node
+//! [continues their cluster](super::recovery).
 //!
 //! A claim is fresh for [`MAX_CLAIM_AGE`], which is much shorter than [`CLAIM_TIMEOUT`]. So unless
 //! one node's clock runs ten times slower than another's, no node bootstraps on a claim that was
@@ -18,6 +19,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use weft_proto::id::{ClusterId, NodeId};
 
+use super::departed::NodeCensus;
 use super::recovery::RecoveryRecord;
 
 /// Time without renewal after which another node may take over a node's claim to bootstrap the
@@ -41,10 +43,14 @@ pub struct Record {
     /// The pod CIDRs that the cluster was bootstrapped with. Empty if an earlier version wrote the
     /// record.
     pub pod_cidrs: Vec<IpNet>,
+    /// The pod CIDRs that `agent grow` has added since.
+    pub added_cidrs: Vec<IpNet>,
     /// Addresses of voters, as `HOST` or `HOST:PORT`.
     pub contacts: Vec<String>,
     /// Members whose Nodes have been deleted: see [`super::departed`].
     pub leaving: BTreeSet<NodeId>,
+    /// Which members have or had a Node. It covers none if an earlier version wrote the record.
+    pub census: NodeCensus,
     /// The voters, and the state of any recovery from their loss.
     pub votes: RecoveryRecord,
     /// Version of the agent that created the record.
@@ -121,30 +127,45 @@ fn claim(me: &BootstrapCandidate, renewals: u64) -> Record {
         bootstrapper_id: Some(me.id),
         bootstrapped: me.cluster.is_some(),
         cluster: me.cluster,
-        pod_cidrs: Vec::new(),
-        contacts: Vec::new(),
-        leaving: BTreeSet::new(),
-        votes: RecoveryRecord::default(),
         created_by: concat!("weft ", env!("CARGO_PKG_VERSION")).to_owned(),
         renewals,
+        ..Record::default()
     }
+}
+
+/// Returns a ConfigMap entry with a space-separated list, unless the list is empty.
+fn list_entry<T: ToString>(
+    key: &str,
+    items: impl IntoIterator<Item = T>,
+) -> Option<(String, String)> {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    (!items.is_empty()).then(|| (key.to_owned(), items.join(" ")))
 }
 
 impl Record {
     /// Parses the ConfigMap's data. Malformed entries are treated as absent.
     pub fn read(data: &BTreeMap<String, String>) -> Self {
         let text = |key: &str| data.get(key).map(|text| text.trim()).unwrap_or_default();
+        let cidrs = |key: &str| {
+            let words = text(key).split_whitespace();
+            words.filter_map(|cidr| weft_config::parse_range(cidr).ok()).collect()
+        };
+        // A census that lacks an exception would cause a wrong eviction, so it is read whole.
+        let census = || {
+            let without_node = text("without-node").split_whitespace().map(|id| id.parse().ok());
+            let up_to = text("census").parse().ok()?;
+            Some(NodeCensus { up_to, without_node: without_node.collect::<Option<_>>()? })
+        };
         Self {
             bootstrapper: text("founder").to_owned(),
             bootstrapper_id: text("founder-id").parse().ok(),
             bootstrapped: text("founded") == "true",
             cluster: text("cluster").parse().ok(),
-            pod_cidrs: text("pod-cidrs")
-                .split_whitespace()
-                .filter_map(|cidr| weft_config::parse_range(cidr).ok())
-                .collect(),
+            pod_cidrs: cidrs("pod-cidrs"),
+            added_cidrs: cidrs("added-cidrs"),
             contacts: super::contacts::parse(text("contacts")),
             leaving: text("leaving").split_whitespace().filter_map(|id| id.parse().ok()).collect(),
+            census: census().unwrap_or_default(),
             votes: RecoveryRecord::read(data),
             created_by: text("created-by").to_owned(),
             renewals: text("turn").parse().unwrap_or(0),
@@ -162,17 +183,12 @@ impl Record {
         let id = self.bootstrapper_id.map(|id| id.to_string());
         data.extend(id.map(|id| ("founder-id".to_owned(), id)));
         data.extend(self.cluster.map(|id| ("cluster".to_owned(), id.to_string())));
-        if !self.pod_cidrs.is_empty() {
-            let cidrs: Vec<String> = self.pod_cidrs.iter().map(ToString::to_string).collect();
-            data.insert("pod-cidrs".to_owned(), cidrs.join(" "));
-        }
-        if !self.contacts.is_empty() {
-            data.insert("contacts".to_owned(), self.contacts.join(" "));
-        }
-        if !self.leaving.is_empty() {
-            let ids: Vec<String> = self.leaving.iter().map(ToString::to_string).collect();
-            data.insert("leaving".to_owned(), ids.join(" "));
-        }
+        data.extend(list_entry("pod-cidrs", &self.pod_cidrs));
+        data.extend(list_entry("added-cidrs", &self.added_cidrs));
+        data.extend(list_entry("contacts", &self.contacts));
+        data.extend(list_entry("leaving", &self.leaving));
+        data.extend(list_entry("census", Some(self.census.up_to).filter(|up_to| *up_to > 0)));
+        data.extend(list_entry("without-node", &self.census.without_node));
         data.extend(self.votes.data());
         data
     }
@@ -280,6 +296,8 @@ mod tests {
             let record = Record {
                 bootstrapper: founder, bootstrapper_id: id.map(NodeId), bootstrapped: founded, cluster: cluster.map(ClusterId),
                 pod_cidrs: vec!["10.244.0.0/16".parse().unwrap(), "fd00:1::/56".parse().unwrap()],
+                added_cidrs: vec!["10.64.0.0/12".parse().unwrap()],
+                census: NodeCensus { up_to: turn / 2 + 1, without_node: leaving.clone() },
                 contacts: hosts, leaving, created_by: "weft 1".into(), renewals: turn, votes: RecoveryRecord::default(),
             };
             prop_assert_eq!(Record::read(&record.data()), record);

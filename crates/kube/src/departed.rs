@@ -1,20 +1,24 @@
-//! Tracks members whose Nodes have been deleted. Does no I/O.
+//! Tracks members that have [lost their Nodes](Member::has_lost_node). Does no I/O.
 //!
-//! A member is evicted if it once had a Node, that Node has been missing from the complete Node
-//! list for [`EVICTION_GRACE_PERIOD`], and the member is not alive in the mesh. The list must also
-//! contain the Node of at least one live member; otherwise it belongs to another cluster or is
-//! wrong. A member that is still alive, including this node itself, is reported instead of evicted.
-//! Members that never had a Node are not handled here.
+//! A member is evicted if it once had a Node, has been without it for [`EVICTION_GRACE_PERIOD`], and
+//! is not alive in the mesh. The Node list must be complete, and contain the Node of at least one
+//! live member; otherwise it belongs to another cluster or is wrong. A member that is still alive,
+//! including this node itself, is reported instead of evicted. Members that never had a Node are
+//! not handled here.
 //!
-//! Before that, a member whose Node has been missing for [`MISSING_NODE_GRACE_PERIOD`] is
+//! Before that, a member that has been without its Node for [`MISSING_NODE_GRACE_PERIOD`] is
 //! considered *leaving*. Kubernetes stops the agents of deleted Nodes a minute later, all at once,
-//! so their votes must have moved by then. The leader lists these members in the ConfigMap, for
-//! voters that never saw their Nodes.
+//! so their votes must have moved by then.
+//!
+//! Only voters see the Nodes. For the sake of later voters, the leader lists the leaving members in
+//! the ConfigMap, and also those that [never had a Node](NodeCensus).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weft_proto::id::NodeId;
+
+use super::succession::{Member, NodeAgent};
 
 /// How long a Node must be missing from the API server before its node is evicted from the weft
 /// cluster.
@@ -30,8 +34,8 @@ const MAX_FORMER_MEMBERS: usize = 1000;
 pub struct Nodes {
     /// Whether the list has been read completely and is being watched.
     pub complete: bool,
-    /// Names of all Nodes.
-    pub names: BTreeSet<String>,
+    /// The agents of all Nodes, by Node name.
+    pub agents: BTreeMap<String, NodeAgent>,
     /// Nodes that were deleted since the last snapshot.
     pub deleted: BTreeSet<String>,
     /// Control plane Nodes, which stay while other Nodes come and go.
@@ -45,19 +49,19 @@ impl Nodes {
     /// deleted Node is thus reported once, even if no earlier snapshot contained it.
     pub fn snapshot(&mut self) -> Self {
         let deleted = std::mem::take(&mut self.deleted);
-        let Self { complete, names, control_plane, .. } = self;
-        let (names, control_plane) = (names.clone(), control_plane.clone());
-        Self { complete: *complete, names, deleted, control_plane, changed: BTreeSet::new() }
+        let Self { complete, agents, control_plane, .. } = self;
+        let (agents, control_plane) = (agents.clone(), control_plane.clone());
+        Self { complete: *complete, agents, deleted, control_plane, changed: BTreeSet::new() }
     }
 }
 
-/// A member of the weft cluster, as listed in the ledger.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// Name of the member's node.
-    pub name: String,
-    /// Whether the member is alive in the mesh.
-    pub alive: bool,
+/// Says which members have or had a Node. It lists the exceptions, because there are few.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeCensus {
+    /// The census covers the members that joined up to this ledger position.
+    pub up_to: u64,
+    /// Those of them that never had a Node.
+    pub without_node: BTreeSet<NodeId>,
 }
 
 /// The members to evict because their Nodes were deleted, and those that are still alive without a
@@ -81,6 +85,8 @@ pub struct DepartureTracker {
     absent: BTreeMap<NodeId, Instant>,
     /// Since when the Node list has been reliable enough for a missing Node to count.
     reliable_since: Option<Instant>,
+    /// The ledger position up to which the members have been compared with the Nodes.
+    compared_up_to: u64,
 }
 
 impl DepartureTracker {
@@ -106,6 +112,36 @@ impl DepartureTracker {
         // Prune here too: a non-voter never evaluates Nodes, but learns of every member that
         // leaves.
         self.prune_former_members(is_member);
+    }
+
+    /// Records the members that had a Node according to an earlier leader's census. Returns the new
+    /// census, which also has what this node has seen.
+    pub fn update_census(
+        &mut self,
+        recorded: &NodeCensus,
+        members: &BTreeMap<NodeId, Member>,
+    ) -> NodeCensus {
+        let joined_up_to = |position| {
+            let covered = members.iter().filter(move |(_, member)| member.joined_at <= position);
+            covered.map(|(node, _)| *node)
+        };
+        let covered = joined_up_to(recorded.up_to);
+        self.had_node.extend(covered.filter(|node| !recorded.without_node.contains(node)));
+        let up_to = recorded.up_to.max(self.compared_up_to);
+        let without_node = joined_up_to(up_to).filter(|node| !self.had_node.contains(node));
+        NodeCensus { up_to, without_node: without_node.collect() }
+    }
+
+    /// Returns the ledger position up to which the members have been compared with the Nodes.
+    pub fn compared_up_to(&self) -> u64 {
+        self.compared_up_to
+    }
+
+    /// Returns true if the Node list is reliable, and this member has not lost its Node.
+    pub fn has_node(&self, member: NodeId) -> bool {
+        self.reliable_since.is_some()
+            && self.had_node.contains(&member)
+            && !self.absent.contains_key(&member)
     }
 
     /// Drops former members, so that memory stays bounded as nodes come and go for years.
@@ -149,7 +185,7 @@ impl DepartureTracker {
         now: Instant,
     ) -> Verdict {
         let alive = |member: &Member| member.alive || member.name == own;
-        let known = |member: &Member| alive(member) && nodes.names.contains(&member.name);
+        let known = |member: &Member| alive(member) && nodes.agents.contains_key(&member.name);
         if !nodes.complete || !members.values().any(known) {
             self.reset_timers();
             return Verdict::default();
@@ -158,9 +194,14 @@ impl DepartureTracker {
         self.prune_former_members(|node| members.contains_key(&node));
         let mut verdict = Verdict::default();
         for (node, member) in members {
-            let has_node = nodes.names.contains(&member.name);
-            if has_node || nodes.deleted.contains(&member.name) {
+            self.compared_up_to = self.compared_up_to.max(member.joined_at);
+            let agent = nodes.agents.get(&member.name);
+            let has_node = !member.has_lost_node(agent);
+            let was_deleted = nodes.deleted.contains(&member.name);
+            if agent.is_some() || was_deleted {
                 self.had_node.insert(*node);
+            }
+            if has_node || was_deleted {
                 self.absent.remove(node);
             }
             if has_node || !self.had_node.contains(node) {
@@ -187,14 +228,15 @@ mod tests {
     use super::*;
 
     fn nodes(names: &[&str]) -> Nodes {
-        let names = names.iter().map(|n| (*n).to_owned()).collect();
-        Nodes { complete: true, names, ..Nodes::default() }
+        let agents = names.iter().map(|n| ((*n).to_owned(), NodeAgent::default())).collect();
+        Nodes { complete: true, agents, ..Nodes::default() }
     }
 
     fn members(list: &[(u8, &str, bool)]) -> BTreeMap<NodeId, Member> {
         list.iter()
             .map(|(id, name, alive)| {
-                (NodeId([*id; 16]), Member { name: (*name).to_owned(), alive: *alive })
+                let member = Member { joined_at: u64::from(*id), ..Member::new(*name, *alive) };
+                (NodeId([*id; 16]), member)
             })
             .collect()
     }
@@ -234,6 +276,25 @@ mod tests {
                 .len(),
             1
         );
+    }
+
+    #[test]
+    fn a_leader_that_never_saw_a_node_learns_of_it_from_the_census() {
+        let start = Instant::now();
+        let mut all = members(&[(1, "n1", true), (2, "n2", false), (3, "external", false)]);
+        let mut first = DepartureTracker::default();
+        first.evaluate(&nodes(&["n1", "n2"]), "n1", &all, start);
+        let census = first.update_census(&NodeCensus::default(), &all);
+        assert_eq!(census, NodeCensus { up_to: 3, without_node: [NodeId([3; 16])].into() });
+
+        all.extend(members(&[(4, "later", false)]));
+        let mut second = DepartureTracker::default();
+        assert_eq!(second.update_census(&census, &all), census);
+        second.evaluate(&nodes(&["n1"]), "n1", &all, start);
+        let verdict = second.evaluate(&nodes(&["n1"]), "n1", &all, start + EVICTION_GRACE_PERIOD);
+        assert_eq!(verdict.evict, [NodeId([2; 16])]);
+        let without_node = [3, 4].map(|n| NodeId([n; 16])).into();
+        assert_eq!(second.update_census(&census, &all), NodeCensus { up_to: 4, without_node });
     }
 
     #[test]
@@ -322,12 +383,13 @@ mod tests {
                 now += Duration::from_secs(look.delay_s);
                 let seen = Nodes {
                     complete: look.complete,
-                    names: (0..4).filter(|n| look.present[*n]).map(|n| format!("n{n}")).collect(),
+                    agents: (0..4).filter(|n| look.present[*n])
+                        .map(|n| (format!("n{n}"), NodeAgent::default())).collect(),
                     ..Nodes::default()
                 };
                 let all = (0..4u8).map(|n| {
                     let alive = look.alive[usize::from(n)];
-                    (NodeId([n; 16]), Member { name: format!("n{n}"), alive })
+                    (NodeId([n; 16]), Member::new(format!("n{n}"), alive))
                 }).collect();
                 history.push((now, look.clone()));
                 let verdict = departed.evaluate(&seen, "n0", &all, now);

@@ -53,6 +53,7 @@ mod request;
 mod request_stats;
 mod retry_after;
 pub mod services;
+pub mod succession;
 pub mod timing;
 pub mod watch;
 pub mod workload_pods;

@@ -25,7 +25,7 @@ use weft_host::aligned_timer;
 use weft_proto::id::NodeId;
 
 use super::events::Emitter;
-use super::node::{Condition, NODE_ID, Node, REASON_DOWN, now};
+use super::node::{Condition, Node, REASON_DOWN, now};
 use super::{ApiPermission, Kube, KubeError, timing};
 use crate::event_queue::QueuedEvent;
 
@@ -188,11 +188,7 @@ enum Finding {
 ///   then unreachable only over the mesh) or by another CNI plugin that has replaced weft;
 /// - other software reports the network as unavailable.
 fn assess(node: &Node, member: NodeId, silent_since: Timestamp) -> Finding {
-    let annotations = node.metadata.annotations.as_ref();
-    let belongs_to_member =
-        annotations.and_then(|annotations| annotations.get(NODE_ID)) == Some(&member.to_string());
-    let is_ready = node.condition("Ready").is_some_and(|ready| ready.status == "True");
-    if !belongs_to_member || !is_ready {
+    if node.agent_id() != Some(member) || !node.is_ready() {
         return Finding::NoAction;
     }
     let since = |condition: &Condition| condition.since.as_ref()?.parse::<Timestamp>().ok();
@@ -454,7 +450,7 @@ mod tests {
     fn node(conditions: &[(&str, &str, &str, &str)]) -> Node {
         let condition = |(kind, status, reason, since): &(&str, &str, &str, &str)| json!({"type": kind, "status": status, "reason": reason, "lastTransitionTime": since});
         let conditions: Vec<Value> = conditions.iter().map(condition).collect();
-        let notes = json!({ NODE_ID: id(3).to_string() });
+        let notes = json!({ crate::node::NODE_ID: id(3).to_string() });
         let node =
             json!({"metadata": {"annotations": notes}, "status": {"conditions": conditions}});
         serde_json::from_value(node).unwrap()

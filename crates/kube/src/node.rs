@@ -9,8 +9,9 @@ use kube::api::{Api, GetParams, Patch, PatchParams};
 use kube::core::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use weft_proto::id::ClusterId;
+use weft_proto::id::{ClusterId, NodeId};
 
+use super::succession::NodeAgent;
 use super::{ApiPermission, Kube, KubeError};
 use weft_host::rate_limit::is_same_message;
 
@@ -132,6 +133,16 @@ impl Node {
     pub fn internal_ips(&self) -> Vec<IpAddr> {
         let internal = self.status.addresses.iter().filter(|a| a.kind == "InternalIP");
         internal.filter_map(|a| a.address.parse().ok()).collect()
+    }
+
+    /// Returns the ID of the agent that has last annotated the Node.
+    pub fn agent_id(&self) -> Option<NodeId> {
+        NodeAgent::of(&self.metadata).id
+    }
+
+    /// Returns true if the Node's `Ready` condition is true.
+    pub fn is_ready(&self) -> bool {
+        self.condition("Ready").is_some_and(|ready| ready.status == "True")
     }
 
     /// Returns the cluster that the operator wants this node to be in: see [`JOIN`].
@@ -272,12 +283,13 @@ impl Kube {
         }
     }
 
-    /// Returns true if the named Node exists, bypassing the API server's cache.
-    pub async fn node_exists(&self, name: &str) -> Result<bool, KubeError> {
+    /// Returns the agent of the named Node, or `None` if the Node does not exist. Bypasses the API
+    /// server's cache.
+    pub async fn node_agent(&self, name: &str) -> Result<Option<NodeAgent>, KubeError> {
         let nodes: Api<Node> = Api::all(self.client());
         match self.request(GET, nodes.get_metadata(name)).await {
-            Ok(_) => Ok(true),
-            Err(KubeError::NotFound(_)) => Ok(false),
+            Ok(node) => Ok(Some(NodeAgent::of(&node.metadata))),
+            Err(KubeError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -1,5 +1,5 @@
-//! The voters' watch of all Nodes, which tracks their names and which of them belong to the control
-//! plane.
+//! The voters' watch of all Nodes, which tracks their agents and which of them belong to the
+//! control plane.
 //!
 //! The watch requests only metadata, because full objects would be expensive with thousands of
 //! Nodes. But the signs that a machine is about to be removed are in the spec. So an important
@@ -13,10 +13,10 @@ use kube::api::{Api, GetParams, ListParams};
 use kube::core::{ObjectMeta, Request};
 use serde::Deserialize;
 use tokio::sync::mpsc;
-use weft_proto::id::ClusterId;
 
 use super::departed::Nodes;
-use super::node::{CLUSTER, Node};
+use super::node::Node;
+use super::succession::NodeAgent;
 use super::watch::{Collection, Outcome, Update, Watched, list_and_watch};
 use super::{ApiPermission, Kube, KubeError, timing};
 use weft_host::lock;
@@ -108,6 +108,14 @@ struct Metadata {
     name: String,
     deletion_timestamp: Option<String>,
     labels: Option<Labels>,
+    annotations: Option<Annotations>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
+#[serde(default)]
+struct Annotations {
+    #[serde(rename = "weft.io/node-id")]
+    node_id: Option<String>,
 }
 
 /// Role labels of control plane Nodes, which stay while other Nodes come and go.
@@ -146,7 +154,8 @@ fn insert_node(nodes: &mut Nodes, node: WatchedNode) {
         true => nodes.control_plane.insert(name.clone()),
         false => nodes.control_plane.remove(name),
     };
-    nodes.names.insert(node.metadata.name);
+    let id = node.metadata.annotations.and_then(|all| all.node_id?.parse().ok());
+    nodes.agents.insert(node.metadata.name, NodeAgent { id, contact: None });
 }
 
 /// Applies a watch update. A new list is collected in `pending`, and replaces the old one only when
@@ -156,10 +165,10 @@ fn apply(nodes: &mut Nodes, pending: &mut Nodes, update: Update<WatchedNode>) {
         Update::Begin(_) => *pending = Nodes::default(),
         Update::Items(items) => items.into_iter().for_each(|node| insert_node(pending, node)),
         Update::End(_) => {
-            let Nodes { names, control_plane, .. } = std::mem::take(pending);
-            let before = std::mem::replace(&mut nodes.names, names);
-            nodes.deleted.extend(before.difference(&nodes.names).cloned());
-            nodes.changed.extend(nodes.names.iter().cloned());
+            let Nodes { agents, control_plane, .. } = std::mem::take(pending);
+            let before = std::mem::replace(&mut nodes.agents, agents).into_keys();
+            nodes.deleted.extend(before.filter(|name| !nodes.agents.contains_key(name)));
+            nodes.changed.extend(nodes.agents.keys().cloned());
             (nodes.control_plane, nodes.complete) = (control_plane, true);
         }
         Update::Put(node) => {
@@ -167,7 +176,7 @@ fn apply(nodes: &mut Nodes, pending: &mut Nodes, update: Update<WatchedNode>) {
             insert_node(nodes, node);
         }
         Update::Deleted(node) => {
-            nodes.names.remove(&node.metadata.name);
+            nodes.agents.remove(&node.metadata.name);
             nodes.control_plane.remove(&node.metadata.name);
             nodes.deleted.insert(node.metadata.name);
         }
@@ -222,19 +231,10 @@ impl Kube {
         }
     }
 
-    /// Returns every Node's name, and whether its annotation names `cluster`. Bypasses the API
-    /// server's cache.
-    pub async fn node_memberships(
-        &self,
-        cluster: ClusterId,
-    ) -> Result<BTreeMap<String, bool>, KubeError> {
-        let cluster_of =
-            |annotations: &BTreeMap<String, String>| annotations.get(CLUSTER)?.parse().ok();
-        let joined = |node: ObjectMeta| {
-            let joined = node.annotations.as_ref().and_then(cluster_of) == Some(cluster);
-            Some((node.name?, joined))
-        };
-        Ok(self.list_nodes(joined).await?.into_iter().collect())
+    /// Returns the agent of every Node, by Node name. Bypasses the API server's cache.
+    pub async fn node_agents(&self) -> Result<BTreeMap<String, NodeAgent>, KubeError> {
+        let agent = |node: ObjectMeta| Some((node.name.clone()?, NodeAgent::of(&node)));
+        Ok(self.list_nodes(agent).await?.into_iter().collect())
     }
 
     /// Returns the names of all Nodes, bypassing the API server's cache.
@@ -270,7 +270,8 @@ mod tests {
 
     use weft_proto::id::NodeId;
 
-    use super::super::departed::{DepartureTracker, EVICTION_GRACE_PERIOD, Member};
+    use super::super::departed::{DepartureTracker, EVICTION_GRACE_PERIOD};
+    use super::super::succession::Member;
     use super::*;
 
     fn named(name: &str) -> WatchedNode {
@@ -324,11 +325,23 @@ mod tests {
     }
 
     #[test]
+    fn the_watch_tracks_the_agents_id() {
+        let (mut nodes, id) = (Nodes::default(), NodeId([7; 16]));
+        for (text, expected) in [(id.to_string(), Some(id)), ("malformed".to_owned(), None)] {
+            let annotations = BTreeMap::from([(crate::node::NODE_ID, text)]);
+            let node = serde_json::json!({"metadata": {"name": "n1", "annotations": annotations}});
+            let update = Update::Put(serde_json::from_value(node).unwrap());
+            apply(&mut nodes, &mut Nodes::default(), update);
+            assert_eq!(nodes.agents["n1"].id, expected);
+        }
+    }
+
+    #[test]
     fn a_new_list_replaces_the_old_one_at_its_end() {
         let (mut nodes, mut pending) = (Nodes::default(), Nodes::default());
         let mut play = |update| {
             apply(&mut nodes, &mut pending, update);
-            (nodes.complete, nodes.names.iter().cloned().collect::<Vec<_>>().join(" "))
+            (nodes.complete, nodes.agents.keys().cloned().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(play(Update::Begin("7".into())), (false, String::new()));
         play(Update::Items(vec![named("a")]));
@@ -347,7 +360,7 @@ mod tests {
 
     #[test]
     fn a_node_that_existed_only_between_two_snapshots_counts_as_deleted() {
-        let member = |name: &str| Member { name: name.to_owned(), alive: true };
+        let member = |name: &str| Member::new(name, true);
         let ids = [1, 2].map(|id| NodeId([id; 16]));
         let members = ids.into_iter().zip(["n1", "n2"].map(member)).collect();
         let list = |names: &[&str]| {

@@ -1,15 +1,15 @@
-//! Chooses the node that rebuilds the quorum when most voters' machines have been removed. Does no
-//! I/O.
+//! Chooses the node that rebuilds the quorum when most voters' machines are gone. Does no I/O.
 //!
-//! Autoscalers remove machines first and their Nodes later, and may remove a majority of the
-//! voters. One survivor then restarts consensus from its own ledger, as `agent recover` does. That
-//! must happen only once, and never while the old voters are still alive. So all of the following
-//! are required:
+//! Autoscalers remove machines first and their Nodes later, and other tools reinstall several
+//! machines at once. Either may take a majority of the voters. One survivor then restarts consensus
+//! from its own ledger, as `agent recover` does. If no member has survived, a new node does so from
+//! an empty ledger. That must happen only once, and never while the old voters are still alive. So
+//! all of the following are required:
 //!
 //! 1. A majority of the voters is unresponsive, both to this node and through the tunnel.
-//! 2. **Every unresponsive node's Node has been deleted** ([`assess_quorum`]). An unresponsive node
-//!    that still has a Node may only be partitioned, and may have a majority on its side, even one
-//!    that this node has never heard of.
+//! 2. **Every unresponsive node [is gone](super::succession)** ([`assess_quorum`]). One that still
+//!    has its Node may only be partitioned, and may have a majority on its side, even one that this
+//!    node has never heard of.
 //! 3. One survivor at a time *claims* the recovery in the `weft` ConfigMap, by compare-and-swap.
 //!    The claim stays visible to all nodes for [`OBJECTION_PERIOD`]. A leader that still has a
 //!    majority revokes it ([`reconcile_as_leader`]); this happens if the leader's Node was deleted
@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use weft_proto::id::NodeId;
 
-use super::departed::Member;
+use super::succession::{Member, NodeAgent};
 
 /// How long a node's claim to rebuild a lost quorum must be visible in the ConfigMap before it can
 /// be converted into a grant (permission) to do so.
@@ -124,11 +124,10 @@ pub fn reconcile_as_leader(
 /// Whether the cluster may recover without its voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QuorumAssessment {
-    /// A majority of the voters is gone, and every unresponsive node's Node has been deleted.
+    /// A majority of the voters is gone, and so is every other unresponsive node.
     Lost,
-    /// These nodes are unresponsive but still have Nodes, so they may come back or may only be
-    /// partitioned.
-    Unresponsive(BTreeSet<String>),
+    /// These Nodes belong to unresponsive agents, which may come back or may only be partitioned.
+    Unresponsive(BTreeMap<String, NodeAgent>),
     /// Enough voters respond to elect a leader.
     Available,
     /// It is unknown whether all voters had Nodes, or this node has no Node itself.
@@ -144,31 +143,42 @@ pub struct SurvivorView<'a> {
     /// ConfigMap cannot decide this, because the last leader may have been unable to reach the API
     /// server.
     pub has_quorum: bool,
-    /// Members of the ledger.
+    /// Members of the ledger. Empty if the survivor has no ledger.
     pub members: &'a BTreeMap<NodeId, Member>,
-    /// Names of all nodes that respond.
-    pub alive: &'a BTreeSet<&'a str>,
-    /// Every Node in this Kubernetes cluster, and whether its annotation names this weft cluster.
-    pub nodes: &'a BTreeMap<String, bool>,
+    /// All nodes that respond, including the survivor.
+    pub alive: &'a BTreeSet<NodeId>,
+    /// The agent of every Node in this Kubernetes cluster.
+    pub nodes: &'a BTreeMap<String, NodeAgent>,
+}
+
+impl SurvivorView<'_> {
+    /// Returns the Nodes of the agents that neither respond nor are gone.
+    pub fn unresponsive_nodes(&self) -> BTreeMap<String, NodeAgent> {
+        let members = self.members.values().filter(|member| !member.alive);
+        let members = members.filter(|member| !member.is_gone(self.nodes.get(&member.name)));
+        let members = members.filter_map(|member| self.nodes.get_key_value(&member.name));
+        // Other nodes may have joined, and even become voters, since the survivor's last ledger
+        // update.
+        let is_silent = |agent: &NodeAgent| agent.id.is_some_and(|id| !self.alive.contains(&id));
+        let others = self.nodes.iter().filter(|(_, agent)| is_silent(agent));
+        members.chain(others).map(|(name, agent)| (name.clone(), agent.clone())).collect()
+    }
 }
 
 /// Decides whether the cluster may recover without its voters. The result is `Unknown` unless
 /// `votes` (from weft's ConfigMap) lists the voters, which it does only if each has had a Node:
 /// the loss of any other voter cannot be proven.
 pub fn assess_quorum(votes: &RecoveryRecord, view: SurvivorView<'_>) -> QuorumAssessment {
-    let SurvivorView { own, has_quorum, members, alive, nodes } = view;
-    if votes.voters.is_empty() || !nodes.contains_key(own) {
+    // Without a ledger, only annotations identify the members. They prove nothing if agents cannot
+    // write them.
+    let knows_members = |own: &NodeAgent| !view.members.is_empty() || own.id.is_some();
+    if votes.voters.is_empty() || !view.nodes.get(view.own).is_some_and(knows_members) {
         return QuorumAssessment::Unknown;
     }
-    if has_quorum {
+    if view.has_quorum {
         return QuorumAssessment::Available;
     }
-    // Other nodes may have joined, and even become voters, since this node's last ledger update.
-    let known: BTreeSet<&str> = members.values().map(|member| member.name.as_str()).collect();
-    let in_cluster =
-        nodes.iter().filter(|(name, joined)| **joined || known.contains(name.as_str()));
-    let silent = in_cluster.filter(|(name, _)| !alive.contains(name.as_str()) && *name != own);
-    let silent: BTreeSet<String> = silent.map(|(name, _)| name.clone()).collect();
+    let silent = view.unresponsive_nodes();
     if silent.is_empty() { QuorumAssessment::Lost } else { QuorumAssessment::Unresponsive(silent) }
 }
 

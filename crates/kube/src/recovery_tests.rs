@@ -18,49 +18,67 @@ fn mark(n: u8, at: u64) -> Option<RecoveryPoint> {
     Some(RecoveryPoint { by: node(n), at })
 }
 
-/// Returns n6's assessment of a cluster with members n1 to n6 and voters n1 to n5, given the live
-/// members and the existing Nodes.
-fn seen_by_n6(alive: &[u8], nodes: &[(&str, bool)]) -> QuorumAssessment {
-    let member = |n: u8| (node(n), Member { name: format!("n{n}"), alive: alive.contains(&n) });
-    let names: Vec<String> = alive.iter().map(|n| format!("n{n}")).collect();
+/// The node that replaces n3 under the same name.
+const NEW_N3: u8 = 33;
+
+/// Returns the names of the Nodes that n6 waits for, or else its assessment. The members are n1 to
+/// n6 if `has_ledger`, and the voters n1 to n5. `nodes` has the ID that each Node carries.
+fn seen_by_n6(has_ledger: bool, alive: &[u8], nodes: &[(&str, Option<u8>)]) -> String {
+    let member = |n: u8| {
+        let successor = (n == 3 && alive.contains(&NEW_N3)).then(|| node(NEW_N3));
+        (node(n), Member { successor, ..Member::new(format!("n{n}"), alive.contains(&n)) })
+    };
+    let agent = |(name, id): &(&str, Option<u8>)| {
+        ((*name).to_owned(), NodeAgent { id: id.map(node), contact: None })
+    };
     let votes = RecoveryRecord { voters: (1..6).map(node).collect(), ..RecoveryRecord::default() };
     let seen = SurvivorView {
         own: "n6",
         has_quorum: alive.iter().filter(|n| **n < 6).count() > 2,
-        members: &(1..7).map(member).collect(),
-        alive: &names.iter().map(String::as_str).collect(),
-        nodes: &nodes.iter().map(|(name, joined)| ((*name).to_owned(), *joined)).collect(),
+        members: &(1..7).filter(|_| has_ledger).map(member).collect(),
+        alive: &alive.iter().copied().map(node).collect(),
+        nodes: &nodes.iter().map(agent).collect(),
     };
     assert_eq!(
         assess_quorum(&RecoveryRecord::default(), seen),
         QuorumAssessment::Unknown,
         "some may never have had a Node"
     );
-    assess_quorum(&votes, seen)
+    match assess_quorum(&votes, seen) {
+        QuorumAssessment::Unresponsive(nodes) => nodes.into_keys().collect::<Vec<_>>().join(" "),
+        other => format!("{other:?}"),
+    }
 }
 
 #[test]
-fn only_nodes_whose_node_is_deleted_count_as_lost() {
-    let silent = |names: &[&str]| {
-        QuorumAssessment::Unresponsive(names.iter().map(ToString::to_string).collect())
-    };
-    let rest = [("n1", true), ("n2", true), ("n6", true)];
-    assert_eq!(seen_by_n6(&[1, 2, 6], &rest), QuorumAssessment::Lost);
-    assert_eq!(seen_by_n6(&[1, 2, 3, 6], &rest), QuorumAssessment::Available);
+fn only_nodes_that_are_gone_count_as_lost() {
+    let rest = [("n1", Some(1)), ("n2", Some(2)), ("n6", Some(6))];
+    let with = |alive: &[u8], more: &[_]| seen_by_n6(true, alive, &[&rest, more].concat());
+    assert_eq!(with(&[1, 2, 6], &[]), "Lost");
+    assert_eq!(with(&[1, 2, 3, 6], &[]), "Available");
     // A machine is removed before its Node. A non-voting member counts too.
-    assert_eq!(seen_by_n6(&[1, 2, 6], &[&rest[..], &[("n4", true)]].concat()), silent(&["n4"]));
-    assert_eq!(seen_by_n6(&[1, 6], &rest), silent(&["n2"]));
-    // So does a member that this node has never heard of. A new Node that has not joined does not
-    // count.
-    let joined = [&rest[..], &[("n9", true), ("new", false)]].concat();
-    assert_eq!(seen_by_n6(&[1, 2, 6], &joined), silent(&["n9"]));
+    assert_eq!(with(&[1, 2, 6], &[("n4", Some(4))]), "n4");
+    assert_eq!(with(&[1, 6], &[]), "n2");
+    // So does a member that this node has never heard of. A new Node without an agent does not
+    // count, unless it has a member's name.
+    assert_eq!(with(&[1, 2, 6], &[("n9", Some(9)), ("new", None), ("n4", None)]), "n4 n9");
+    // A reinstalled machine counts once its agent responds and has annotated the Node.
+    assert_eq!(with(&[1, 2, 6, NEW_N3], &[("n3", Some(NEW_N3))]), "Lost");
+    assert_eq!(with(&[1, 2, 6], &[("n3", Some(NEW_N3))]), "n3");
+    assert_eq!(with(&[1, 2, 6, NEW_N3], &[("n3", Some(3))]), "n3");
     // An API server that has lost its Nodes proves nothing.
-    assert_eq!(seen_by_n6(&[1, 2, 6], &[]), QuorumAssessment::Unknown);
-    assert_eq!(
-        seen_by_n6(&[1, 2, 6], &rest[..2]),
-        QuorumAssessment::Unknown,
-        "this node is itself being removed"
-    );
+    assert_eq!(seen_by_n6(true, &[1, 2, 6], &[]), "Unknown");
+    assert_eq!(seen_by_n6(true, &[1, 2, 6], &rest[..2]), "Unknown", "n6 is itself being removed");
+}
+
+#[test]
+fn a_node_without_a_ledger_waits_for_every_annotated_node() {
+    let own = ("n6", Some(6));
+    assert_eq!(seen_by_n6(false, &[6], &[own, ("new", None)]), "Lost");
+    assert_eq!(seen_by_n6(false, &[6, 7], &[own, ("n7", Some(7))]), "Lost");
+    assert_eq!(seen_by_n6(false, &[6], &[own, ("n1", Some(1))]), "n1");
+    assert_eq!(seen_by_n6(false, &[6], &[("n6", Some(1))]), "n6");
+    assert_eq!(seen_by_n6(false, &[6], &[("n6", None), ("n1", None)]), "Unknown");
 }
 
 #[test]

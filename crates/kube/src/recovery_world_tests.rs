@@ -205,17 +205,17 @@ impl World {
         let is_alive =
             |other: usize| other == n || self.now - machine.last_contact[other] < DETECTION_DELAY_S;
         let name = |other: usize| format!("n{other}");
-        let members = (0..MACHINES).map(|m| (id(m), Member { name: name(m), alive: is_alive(m) }));
+        let members = (0..MACHINES).map(|m| (id(m), Member::new(name(m), is_alive(m))));
         let members: BTreeMap<_, _> = members.collect();
-        let names: Vec<String> = (0..MACHINES).filter(|m| is_alive(*m)).map(name).collect();
-        let nodes = (0..MACHINES).filter(|m| self.machines[*m].has_node).map(|m| (name(m), true));
+        let nodes = (0..MACHINES).filter(|m| self.machines[*m].has_node);
+        let nodes = nodes.map(|m| (name(m), NodeAgent::with_id(id(m))));
         let (seen, version) = self.record.clone();
         let found = SurvivorView {
             own: &name(n),
             has_quorum: machine.voters.iter().filter(|v| is_alive(**v)).count() * 2
                 > machine.voters.len(),
             members: &members,
-            alive: &names.iter().map(String::as_str).collect(),
+            alive: &(0..MACHINES).filter(|m| is_alive(*m)).map(id).collect(),
             nodes: &nodes.collect(),
         };
         if assess_quorum(&seen, found) != QuorumAssessment::Lost {

@@ -24,6 +24,7 @@ use crate::records::ledger_heads::HeadCallback;
 use crate::tasks::dialer::get_or_dial;
 use crate::tasks::{membership, send};
 use crate::transport::auth::ClusterKeys;
+use crate::transport::name_dispute::NameDispute;
 use crate::transport::rejections::PeerRejection;
 use crate::transport::side_path::SidePath;
 use futures_util::future::BoxFuture;
@@ -56,6 +57,16 @@ impl MeshHandle {
     /// `BUSY`, because its sender would take `UNKNOWN_KIND` for an older version and give up.
     pub fn finish_registration(&self) {
         lock(&self.state.transport.services).finish_registration();
+    }
+
+    /// Resumes connecting, if this node has stopped because a running member had its name. For a
+    /// caller that knows that the name now belongs to this machine.
+    pub fn retry_name(&self) {
+        let mut dispute = lock(&self.state.diagnostics.name_dispute);
+        if dispute.is_lost() {
+            tracing::info!("this machine now has the Node with its name: connecting again");
+            *dispute = NameDispute::default();
+        }
     }
 
     /// Adds targets (peer addresses to dial), or replaces all of them. If any is malformed, the

@@ -53,6 +53,12 @@ impl MeshView {
         self.members.get(&node).is_some_and(|m| m.liveness != Liveness::Dead)
     }
 
+    /// Returns the nodes that are alive or suspect, by name.
+    pub fn live_names(&self) -> BTreeMap<&str, NodeId> {
+        let live = self.members.iter().filter(|(_, m)| m.liveness != Liveness::Dead);
+        live.map(|(node, m)| (m.record.name.as_str(), *node)).collect()
+    }
+
     /// Returns true if the node is known and its record says that it is behind NAT.
     pub fn is_behind_nat(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|m| m.record.is_behind_nat())

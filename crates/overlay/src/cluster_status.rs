@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use weft_health::removal_command;
+use weft_health::removal_advice;
 use weft_host::lock;
 use weft_kube::KubeError;
 use weft_mesh::MeshHandle;
@@ -29,12 +29,17 @@ pub async fn cluster_status(agent: &dyn MeshAgent) -> ClusterStatus {
         let (ledger, view) = (agent.ledger(), mesh.view());
         let is_external =
             |name: &str| ledger.node_by_name(name).is_some_and(|node| view.is_external(node));
+        let live_names = view.live_names();
+        let is_replaced = |name: &str| {
+            live_names.get(name).is_some_and(|live| ledger.node_by_name(name) != Some(*live))
+        };
         let queried =
             query_all(mesh, other_nodes(&ledger, mesh), &SummaryQuery, SUMMARY_TIMEOUT).await;
         nodes.extend(queried.into_iter().map(|queried| {
             let has_node = agent.kube().is_some() && !is_external(&queried.name);
             match queried.result {
                 Some(response) => parse_summary(queried.name, response, has_node),
+                None if is_replaced(&queried.name) => unjoined_summary(queried.name),
                 None => unresponsive_summary(queried.name, "it does not answer", has_node),
             }
         }));
@@ -93,7 +98,10 @@ pub fn apply_kernel_checks(nodes: &mut [NodeSummary], status: &Status) {
     // In a minority, or without a working tunnel, this node may be the one that is cut off.
     let is_connected =
         status.consensus.quorum && peers.iter().any(|peer| peer.overlay_ok == Some(true));
-    for node in nodes.iter_mut().filter(|node| !node.answers) {
+    let is_silent = |node: &NodeSummary| {
+        !node.answers && node.conditions.iter().all(|it| it.reason != Reason::NotJoined)
+    };
+    for node in nodes.iter_mut().filter(|node| is_silent(node)) {
         let mut named = peers.iter().filter(|peer| peer.name == node.name);
         let Some(kernel_answers) = named.find_map(|peer| peer.kernel_answers) else { continue };
         let (health, message, hint) = if kernel_answers {
@@ -105,11 +113,12 @@ pub fn apply_kernel_checks(nodes: &mut [NodeSummary], status: &Status) {
             )
         } else if is_connected {
             let is_external = peers.iter().any(|peer| peer.name == node.name && peer.external);
-            let removal = removal_command(&node.name, status.kubernetes.is_some() && !is_external);
+            let removal =
+                removal_advice(&[&node.name], status.kubernetes.is_some() && !is_external);
             (
                 Health::Broken,
                 "the machine is off or unreachable: neither its agent nor its kernel responds",
-                format!("check its power and its uplink. If it is permanently gone: {removal}"),
+                format!("check its power and its uplink; {removal}"),
             )
         } else {
             (
@@ -165,9 +174,8 @@ fn unresponsive_summary(name: String, why: &str, kubernetes: bool) -> NodeSummar
         Reason::AgentSilent,
         why,
         format!(
-            "check that its agent is running; its pods may be unaffected. If it is permanently \
-             gone: {}",
-            removal_command(&name, kubernetes)
+            "check that its agent is running; its pods may be unaffected; {}",
+            removal_advice(&[&name], kubernetes)
         ),
     );
     NodeSummary {

@@ -74,7 +74,7 @@ impl Membership {
     /// Evicts a node by name or id. Returns the number of addresses that it owned.
     pub async fn evict(&self, name: &str, force: bool) -> Result<u64, BackendError> {
         let node = self.find_evictable_member(name, force).await?;
-        self.evict_member(node, name, true).await
+        self.remove_member(node, name).await
     }
 
     /// Returns what [`Self::evict`] would return, without evicting the node.
@@ -162,20 +162,17 @@ impl Membership {
         Err(BackendError::Conflict(why))
     }
 
-    /// Evicts a member whose agent is down, or any other member with `force`.
+    /// Evicts a member that has lost its Node, unless its agent responds.
     ///
-    /// This does not check for running pods. The automatic eviction calls it after the Node was
-    /// deleted, which makes Kubernetes delete the pods too, while the machine may stay up for good.
-    pub async fn evict_member(
-        &self,
-        node: NodeId,
-        name: &str,
-        force: bool,
-    ) -> Result<u64, BackendError> {
+    /// This does not check for running pods. Kubernetes deletes the pods of a deleted Node, while
+    /// the machine may stay up for good.
+    pub async fn evict_gone_member(&self, node: NodeId, name: &str) -> Result<u64, BackendError> {
         self.require_other_node(node, name)?;
-        if !force {
-            self.require_agent_down(node, name).await?;
-        }
+        self.require_no_response(node, name).await?;
+        self.remove_member(node, name).await
+    }
+
+    async fn remove_member(&self, node: NodeId, name: &str) -> Result<u64, BackendError> {
         let owned = self.count_addresses(node);
         match propose_for_operator(&*self.ledger_client, Op::Evict { node }).await? {
             Outcome::Rejected(refusal) => Err(BackendError::Conflict(refusal.to_string())),
@@ -189,19 +186,26 @@ impl Membership {
 
     /// Fails if the node's agent answers in the mesh or through the tunnel, or cannot be probed.
     async fn require_agent_down(&self, node: NodeId, name: &str) -> Result<(), BackendError> {
-        if self.mesh.view().is_alive(node) {
-            return Err(BackendError::Conflict(format!(
-                "{name} is alive: its pods would lose their addresses; turn it off first, or use --force"
-            )));
-        }
-        let answers = self.probes.tunnel_answers(node).await;
-        if answers.is_none() && self.consensus.ledger().blocks_of(node).next().is_some() {
+        let is_probed = self.require_no_response(node, name).await?;
+        if !is_probed && self.consensus.ledger().blocks_of(node).next().is_some() {
             return Err(BackendError::Conflict(format!(
                 "{name} does not respond, and this node has no address at which to probe it \
                  through the tunnel: if it is alive, its pods would lose their addresses. Make \
                  sure that it is off, then use --force"
             )));
         }
+        Ok(())
+    }
+
+    /// Fails if the node's agent answers in the mesh or through the tunnel. Returns false if it
+    /// could not be probed through the tunnel.
+    async fn require_no_response(&self, node: NodeId, name: &str) -> Result<bool, BackendError> {
+        if self.mesh.view().is_alive(node) {
+            return Err(BackendError::Conflict(format!(
+                "{name} is alive: its pods would lose their addresses; turn it off first, or use --force"
+            )));
+        }
+        let answers = self.probes.tunnel_answers(node).await;
         if answers == Some(true) {
             return Err(BackendError::Conflict(format!(
                 "{name} is alive: it answers through the tunnel, but the mesh cannot reach it. \
@@ -210,7 +214,7 @@ impl Membership {
                 self.config.mesh_port
             )));
         }
-        Ok(())
+        Ok(answers.is_some())
     }
 
     /// Rebuilds the quorum from this node's ledger, and returns the new ledger position.
@@ -272,9 +276,7 @@ impl Membership {
 /// Returns true if another live node has the name of `node`: the same machine with an empty
 /// `STATE_DIR`. It keeps the old overlay address, but replies there only for its new identity.
 fn has_successor(ledger: &Ledger, view: &MeshView, node: NodeId) -> bool {
-    let name = ledger.name_of(node);
-    let mut others = view.members.keys().filter(|other| **other != node && view.is_alive(**other));
-    others.any(|other| view.name_of(*other) == name)
+    view.live_names().get(ledger.name_of(node).as_str()).is_some_and(|live| *live != node)
 }
 
 /// Returns true if a live node has the name and underlay address of `node`: the same machine with

@@ -1,5 +1,6 @@
 //! Reports the state of the paths to other nodes, as status fields and as conditions.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use weft_config::Config;
 use weft_dataplane::DataplaneHandle;
-use weft_health::{MAX_LISTED_NODES, PEER_GRACE_PERIOD, removal_command};
+use weft_health::{MAX_LISTED_NODES, PEER_GRACE_PERIOD, removal_advice};
 use weft_host::text::join_first;
 use weft_ipam::ledger::Ledger;
 use weft_mesh::net::{MeshView, PeerNet};
@@ -248,22 +249,26 @@ impl OverlayMonitor {
     pub fn unknown_address_condition(
         &self,
         ledger: &Ledger,
+        view: &MeshView,
         kubernetes: bool,
     ) -> Option<Condition> {
         let names: Vec<String> = {
             let routes = self.routes.borrow();
             let unknown = routes.unknown.active_for(PEER_GRACE_PERIOD, Instant::now());
-            unknown.map(|node| ledger.name_of(node)).collect()
+            let live_names = LazyCell::new(|| view.live_names());
+            let named = unknown.map(|node| (node, ledger.name_of(node)));
+            // A member with a successor is evicted when that joins.
+            let is_replaced = |(node, name): &(NodeId, String)| {
+                (*live_names).get(name.as_str()).is_some_and(|live| live != node)
+            };
+            named.filter(|member| !is_replaced(member)).map(|(_, name)| name).collect()
         };
-        let node_to_remove = match &names[..] {
-            [] => return None,
-            [one] => one,
-            _ => "NAME",
-        };
+        if names.is_empty() {
+            return None;
+        }
         let hint = format!(
-            "check that its agent is running and has an address of the same family as this node; \
-             if it is permanently gone: {}",
-            removal_command(node_to_remove, kubernetes)
+            "check that its agent is running and has an address of the same family as this node; {}",
+            removal_advice(&names, kubernetes)
         );
         let message = format!(
             "no route to the pods of {}: this node does not know the node's address",

@@ -13,19 +13,34 @@ use super::run::evict;
 use super::world::World;
 use weft_cluster::consensus::NodeLifetime;
 use weft_controller::departures::DEPARTURE_CHECK_INTERVAL;
-use weft_kube::departed::{DepartureTracker, Member, Nodes};
+use weft_kube::departed::{DepartureTracker, Nodes};
 use weft_kube::recovery::RecoveryRecord;
+use weft_kube::succession::NodeAgent;
 use weft_mesh::net::PeerNet;
 
 /// The state of the simulated API server.
 #[derive(Debug, Default)]
 pub(crate) struct ApiServer {
     pub(crate) deleted: BTreeSet<usize>,
+    /// The node ID with which each machine has annotated its Node.
+    pub(crate) agents: BTreeMap<usize, NodeId>,
     pub(crate) down: bool,
     /// The leaving nodes, as listed in the cluster record.
     pub(crate) leaving: BTreeSet<NodeId>,
     /// The recovery data in the cluster record, and its resource version.
     pub(crate) recovery_record: (RecoveryRecord, u64),
+}
+
+impl ApiServer {
+    /// Returns the agents of those of the `machines` that have a Node, by Node name.
+    pub(crate) fn node_agents(
+        &self,
+        machines: impl Iterator<Item = usize>,
+    ) -> BTreeMap<String, NodeAgent> {
+        let agent = |n| NodeAgent { id: self.agents.get(&n).copied(), contact: None };
+        let existing = machines.filter(|n| !self.deleted.contains(n));
+        existing.map(|n| (format!("n{n}"), agent(n))).collect()
+    }
 }
 
 /// Number of control plane machines. They have the lowest machine numbers.
@@ -40,6 +55,7 @@ pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<
         sleep(DEPARTURE_CHECK_INTERVAL).await;
         let role = agent.consensus.role();
         let now = Instant::now().into_std();
+        annotate_node(&world, number, agent.me);
         read_record(&world, &agent, &mut departed);
         if !matches!(role, "leader" | "voter") {
             nodes = Nodes::default();
@@ -50,17 +66,16 @@ pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<
             let server = world.api.lock().unwrap();
             // While the watch is interrupted, the last known state stays in use.
             if !server.down {
-                let existing = world.numbers().filter(|n| !server.deleted.contains(n));
-                let names = existing.map(|n| format!("n{n}")).collect();
-                nodes = Nodes { complete: true, names, ..Nodes::default() };
+                nodes = Nodes {
+                    complete: true,
+                    agents: server.node_agents(world.numbers()),
+                    ..Nodes::default()
+                };
             }
         }
         let view = agent.mesh.view();
         let ledger = agent.consensus.ledger();
-        let members: BTreeMap<_, _> = ledger
-            .members()
-            .map(|(id, m)| (id, Member { name: m.name.clone(), alive: view.is_alive(id) }))
-            .collect();
+        let members = weft_controller::members(&ledger, &view);
         let own = format!("n{number}");
         let verdict = departed.evaluate(&nodes, &own, &members, now);
         if role != "leader" || world.api.lock().unwrap().down {
@@ -84,6 +99,14 @@ pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<
                 evict(&world, number, target, false);
             }
         }
+    }
+}
+
+/// Publishes the agent's ID on its Node, like the agent's `own_node::reconcile`.
+fn annotate_node(world: &World, number: usize, id: NodeId) {
+    let mut server = world.api.lock().unwrap();
+    if !server.down {
+        server.agents.insert(number, id);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Automatic recovery by the survivors after the machines of most voters are gone, as in
 //! `weft_controller::recovery`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use super::agent::Agent;
 use super::world::World;
 use weft_cluster::consensus::RECOVERY_JUMP;
 use weft_health::PEER_GRACE_PERIOD;
-use weft_kube::departed::Member;
 use weft_kube::recovery::{
     QuorumAssessment, RecoveryCandidate, RecoveryRecord, RecoveryStep, Survivor, SurvivorView,
     assess_quorum, reconcile_as_leader,
@@ -73,7 +72,7 @@ pub(crate) async fn run_auto_recovery(world: Arc<World>, number: usize, agent: A
             RecoveryStep::Write(next) => write_record(&world, version, next),
             RecoveryStep::Recover(at) => {
                 world.checker.allow_recovery();
-                let result = agent.consensus.recover_at(at).await;
+                let result = agent.consensus.recover_at(at, None).await;
                 world.trace.log(|| format!("n{number} recovers automatically: {result:?}"));
                 if result.is_ok() {
                     world.trace.count("automatic recoveries");
@@ -118,19 +117,13 @@ fn assess_survivors(
     votes: &RecoveryRecord,
 ) -> QuorumAssessment {
     let (view, ledger) = (agent.mesh.view(), agent.consensus.ledger());
-    let member = |name: &str, node| Member { name: name.to_owned(), alive: view.is_alive(node) };
-    let members: BTreeMap<_, _> =
-        ledger.members().map(|(node, m)| (node, member(&m.name, node))).collect();
-    let alive = view.members.iter().filter(|(node, _)| view.is_alive(**node));
-    let deleted = world.api.lock().unwrap().deleted.clone();
-    let nodes = world.numbers().filter(|n| !deleted.contains(n));
+    let nodes = world.api.lock().unwrap().node_agents(world.numbers());
     let seen = SurvivorView {
         own: &format!("n{number}"),
         has_quorum: agent.consensus.is_majority_reachable(),
-        members: &members,
-        alive: &alive.map(|(_, member)| member.record.name.as_str()).collect(),
-        // A Node object keeps the cluster ID that its machine has published on it.
-        nodes: &nodes.map(|n| (format!("n{n}"), true)).collect(),
+        members: &weft_controller::members(&ledger, &view),
+        alive: &view.members.keys().copied().filter(|node| view.is_alive(*node)).collect(),
+        nodes: &nodes,
     };
     assess_quorum(votes, seen)
 }

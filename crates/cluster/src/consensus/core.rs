@@ -98,6 +98,8 @@ pub(crate) struct Replication {
     /// Highest ledger position that peers have reported since this run started or the node was
     /// readmitted.
     pub(crate) peer_position: Mutex<Option<u64>>,
+    /// See [`super::ConsensusHandle::report_recovery`].
+    pub(super) recovered_at: watch::Sender<u64>,
     pub(crate) last_responder: Mutex<Option<NodeId>>,
 }
 
@@ -174,6 +176,7 @@ impl Core {
                 heads,
                 head_hook: Mutex::new(None),
                 peer_position: Mutex::default(),
+                recovered_at: watch::Sender::new(0),
                 last_responder: Mutex::new(None),
             },
             proposals: Proposals {

@@ -156,12 +156,17 @@ impl Core {
         others.any(|id| seats.get(*id).is_some() && !seats.is_responsive(*id))
     }
 
-    async fn bootstrap_ledger(&self, running: &RunningEngine) {
-        let op = Op::Bootstrap {
-            cluster: ClusterId(weft_host::machine::rng().random()),
+    /// Returns the command that bootstraps `cluster` with this node's settings.
+    pub(super) fn bootstrap_op(&self, cluster: ClusterId) -> Op {
+        Op::Bootstrap {
+            cluster,
             ranges: self.config.ranges.clone(),
             quarantine_ms: u64::try_from(self.config.quarantine.as_millis()).unwrap_or(u64::MAX),
-        };
+        }
+    }
+
+    async fn bootstrap_ledger(&self, running: &RunningEngine) {
+        let op = self.bootstrap_op(ClusterId(weft_host::machine::rng().random()));
         match self.write(running, self.next_request(), op, MEMBERSHIP_CHANGE_TIMEOUT).await {
             // The previous leader had already bootstrapped the ledger.
             Ok((_, Outcome::Rejected(Rejection::AlreadyBootstrapped { .. }))) => {}

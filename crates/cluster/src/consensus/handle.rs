@@ -21,7 +21,7 @@ use weft_proto::wire::v1::LedgerHead;
 use super::core::{ConsensusConfig, Core, open};
 use super::elections::is_majority;
 use super::error::{ConsensusError, ProposeError};
-use super::recover::RecoverError;
+use super::recover::{LostLedger, RecoverError};
 use super::replica::Replica;
 use super::service::ConsensusService;
 use super::store::WriteTimes;
@@ -153,6 +153,22 @@ impl ConsensusHandle {
         reported.is_some_and(|index| self.core.replication.replica.head().index >= index)
     }
 
+    /// Records that some node was permitted to rebuild the quorum at this ledger position.
+    pub fn report_recovery(&self, position: u64) {
+        let recovered_at = &self.core.replication.recovered_at;
+        recovered_at.send_if_modified(|known| std::mem::replace(known, position) != position);
+    }
+
+    /// Returns a receiver that is notified of every [reported recovery](Self::report_recovery).
+    pub(crate) fn watch_recoveries(&self) -> watch::Receiver<u64> {
+        self.core.replication.recovered_at.subscribe()
+    }
+
+    /// Returns true if this replica predates a [reported recovery](Self::report_recovery).
+    pub(crate) fn has_missed_recovery(&self) -> bool {
+        *self.core.replication.recovered_at.borrow() > self.core.replication.replica.head().index
+    }
+
     /// Discards the ledger position that peers have reported, because it is stale after this node
     /// was out of contact with them.
     pub(crate) fn reset_peer_position(&self) {
@@ -177,13 +193,18 @@ impl ConsensusHandle {
     /// the lost voters will stay down or return with an empty state directory. Fails while there is
     /// a quorum.
     pub async fn recover(&self) -> Result<u64, RecoverError> {
-        self.recover_at(0).await
+        self.recover_at(0, None).await
     }
 
     /// Like [`Self::recover`], for a survivor chosen by [`weft_kube::recovery`]. The ledger
-    /// continues at `position` or later.
-    pub fn recover_at(&self, position: u64) -> BoxFuture<'_, Result<u64, RecoverError>> {
-        Box::pin(self.core.recover(position))
+    /// continues at `position` or later. A node without a ledger starts an empty one for the
+    /// cluster `lost`.
+    pub fn recover_at(
+        &self,
+        position: u64,
+        lost: Option<LostLedger>,
+    ) -> BoxFuture<'_, Result<u64, RecoverError>> {
+        Box::pin(self.core.recover(position, lost))
     }
 
     /// Suspends or resumes this node's participation in consensus. A suspended node neither votes

@@ -46,7 +46,7 @@ pub use self::core::ConsensusConfig;
 pub use bootstrap::BootstrapMode;
 pub use error::{ConsensusError, ProposeError, StoreError};
 pub use handle::{Consensus, ConsensusHandle};
-pub use recover::RecoverError;
+pub use recover::{LOST_LEDGER_JUMP, LostLedger, RecoverError};
 pub use service::KINDS;
 pub use store::WriteTimes;
 pub use types::RECOVERY_JUMP;

@@ -4,16 +4,21 @@
 //! but jumps far ahead in position. Entries that the lost voters committed beyond this replica can
 //! then never be mistaken for a continuation, and every other node replaces its ledger with the
 //! survivor's. Former voters that see the jump give up their old seats and may become voters again.
+//!
+//! If every replica is lost, a new node does the same with an empty ledger. A member that returns
+//! after all then follows it, which it could not do if the cluster had a new ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ipnet::IpNet;
 use openraft::{CommittedLeaderId, Membership};
 use rand::Rng;
-use weft_proto::id::{BootstrapId, NodeId};
-use weft_proto::ledger::Op;
+use weft_ipam::ledger::Ledger;
+use weft_proto::id::{BootstrapId, ClusterId, NodeId};
+use weft_proto::ledger::{Command, Op, Outcome};
 
 use super::core::{Core, RunningEngine};
 use super::error::ConsensusError;
@@ -31,6 +36,19 @@ const MAX_CONCURRENT_PULLS: usize = 64;
 /// Upper limit of the random multiple of `RECOVERY_JUMP` by which a manual quorum recovery advances
 /// the ledger position.
 const MAX_JUMP_FACTOR: u64 = 1 << 10;
+
+/// Number of ledger positions that a recovery without a ledger skips. The position of the lost
+/// ledger is unknown, so this leaves room for 64 manual recoveries.
+pub const LOST_LEDGER_JUMP: u64 = 64 * MAX_JUMP_FACTOR * RECOVERY_JUMP;
+
+/// What is known about a cluster whose ledger may be lost on all nodes.
+#[derive(Debug, Clone)]
+pub struct LostLedger {
+    /// The cluster's ID.
+    pub cluster: ClusterId,
+    /// The ranges to add to the configured ones.
+    pub added_ranges: Vec<IpNet>,
+}
 
 /// Why a quorum recovery was not performed. Nothing was changed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -87,8 +105,13 @@ pub enum RecoverError {
 
 impl Core {
     /// Makes this node the only voter, and continues its ledger at position `at` or later. The
-    /// caller guarantees that the lost voters will not return with their old state.
-    pub(crate) async fn recover(&self, at: u64) -> Result<u64, RecoverError> {
+    /// caller guarantees that the lost voters will not return with their old state. A node without
+    /// a ledger starts an empty one for the cluster `lost`.
+    pub(crate) async fn recover(
+        &self,
+        at: u64,
+        lost: Option<LostLedger>,
+    ) -> Result<u64, RecoverError> {
         let _guard = self.voting.start_lock.lock().await;
         if self.net.view().is_external(self.net.me()) {
             return Err(RecoverError::ExternalHost);
@@ -102,9 +125,11 @@ impl Core {
             return Err(RecoverError::Healthy(status.leader.unwrap_or_default()));
         }
         let head = self.replication.replica.head();
-        if head.cluster.is_none() {
-            return Err(RecoverError::NoLedger);
-        }
+        let empty_ledger = match (head.cluster, lost) {
+            (Some(_), _) => None,
+            (None, Some(lost)) => Some(self.empty_ledger(lost)?),
+            (None, None) => return Err(RecoverError::NoLedger),
+        };
         if self.is_majority_reachable() {
             let reachable = status.voters.iter().filter(|v| v.alive);
             let names: Vec<_> = reachable.map(|v| v.name.as_deref().unwrap_or(&v.seat)).collect();
@@ -122,10 +147,12 @@ impl Core {
             );
         }
         self.pull_from_all_members().await;
-        if self.replication.replica.head().index >= head.index + RECOVERY_JUMP / 2 {
+        let pulled = self.replication.replica.ledger();
+        if pulled.cluster() != head.cluster || pulled.head().index >= head.index + RECOVERY_JUMP / 2
+        {
             return Err(RecoverError::RecoveredElsewhere);
         }
-        let mut ledger = (*self.replication.replica.ledger()).clone();
+        let mut ledger = empty_ledger.unwrap_or_else(|| (*pulled).clone());
         let start = ledger.head().index;
         // An operator may, against advice, run a recovery on another node too. One of the two then
         // jumps further, and all nodes follow its ledger once they reconnect.
@@ -168,6 +195,20 @@ impl Core {
         self.launch(seated).await?;
         tracing::warn!(position = end, "recovered the cluster from this node's ledger");
         Ok(end)
+    }
+
+    /// Returns a ledger of the cluster `lost` that has neither members nor blocks.
+    fn empty_ledger(&self, lost: LostLedger) -> Result<Ledger, ConsensusError> {
+        let grow = lost.added_ranges.into_iter().map(|range| Op::Grow { range });
+        let mut ledger = Ledger::new();
+        for (position, op) in (1..).zip([self.bootstrap_op(lost.cluster)].into_iter().chain(grow)) {
+            let at_ms = weft_host::machine::now_ms();
+            let command = Command { request: self.next_request(), at_ms, op };
+            if let Ok(Outcome::Rejected(why)) = ledger.apply(position, Some(&command)) {
+                return Err(ConsensusError::Engine(format!("cannot create a ledger: {why}")));
+            }
+        }
+        Ok(ledger)
     }
 
     /// Pulls all ledger entries that reachable members have beyond this replica.

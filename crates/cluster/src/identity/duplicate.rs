@@ -170,6 +170,7 @@ impl IdentityGuard {
             admitted: self.mesh.is_admitted(),
             voters_responded: self.all_voters_responded(),
             caught_up: self.consensus.has_caught_up(),
+            missed_recovery: self.consensus.has_missed_recovery(),
         }
     }
 
@@ -179,6 +180,7 @@ impl IdentityGuard {
         let start = Instant::now();
         let mut duplicate = self.mesh.duplicate_identity();
         let mut admission = AdmissionState::new(self.ipam.gate() == AllocationGate::Verifying);
+        let mut recoveries = self.consensus.watch_recoveries();
         let mut reported = None;
         let mut marker = MarkerState::default();
         loop {
@@ -238,6 +240,7 @@ impl IdentityGuard {
             }
             let poll_interval = admission.poll_interval();
             tokio::select! {
+                Ok(()) = recoveries.changed() => {}
                 changed = duplicate.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(poll_interval.unwrap_or_default()), if poll_interval.is_some() => {}
                 () = tokio::time::sleep_until(due.unwrap_or(start)), if due.is_some() => {}

@@ -7,4 +7,5 @@ pub mod duplicate;
 pub mod node_key;
 mod session;
 
+pub use admission::EXTENDED_VERDICT_TIMEOUT;
 pub use session::session;

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use weft_config::Config;
+use weft_health::removal_advice;
 use weft_host::text::pluralize;
 use weft_kube::bootstrap::Record;
 use weft_kube::mounts::{MountKind, mount_kind};
@@ -95,9 +96,7 @@ pub(crate) fn startup_blocked(kube: &Kube, what: &str, error: &KubeError) -> Con
         KubeError::Unauthorized(_) => {
             let found = unauthenticated(error);
             let message = format!("{what}: {}", found.message);
-            // Only a fully started agent detects a renewed kubeconfig by itself.
-            let hint = format!("{}; once KUBECONFIG is renewed, restart the agent", found.hint);
-            Condition { health: Health::Broken, message, hint, ..found }
+            Condition { health: Health::Broken, message, ..found }
         }
         KubeError::Forbidden(_) => match access_denied(kube) {
             Some(found) => Condition { health: Health::Broken, ..found },
@@ -201,9 +200,27 @@ pub(crate) fn host_paths_missing(config: &Config, mountinfo: &str) -> Option<Con
 }
 
 /// Returns the condition for a cluster that the ConfigMap `weft` names, but of which no member
-/// responds.
-pub(crate) fn cluster_unreachable(kube: &Kube, record: &Record, port: u16) -> Condition {
+/// responds. `awaited` has the Nodes that are known to keep this node from continuing the cluster.
+pub(crate) fn cluster_unreachable(
+    kube: &Kube,
+    record: &Record,
+    awaited: &[&str],
+    port: u16,
+) -> Condition {
     let place = format!("{}/{OBJECT_NAME}", kube.namespace());
+    let otherwise = if record.votes.voters.is_empty() {
+        format!(
+            "only if all of their STATE_DIRs are lost: `kubectl -n {} delete configmap \
+             {OBJECT_NAME}`, which bootstraps a new cluster",
+            kube.namespace()
+        )
+    } else {
+        let advice = match awaited {
+            [] => String::new(),
+            _ => format!("{}; ", removal_advice(awaited, true)),
+        };
+        format!("{advice}once no member has a Node, the new nodes start within a minute")
+    };
     Condition::new(
         Health::Broken,
         Reason::ClusterSilent,
@@ -213,12 +230,7 @@ pub(crate) fn cluster_unreachable(kube: &Kube, record: &Record, port: u16) -> Co
             record.bootstrapper,
             if record.contacts.is_empty() { "-".to_owned() } else { record.contacts.join(" ") }
         ),
-        format!(
-            "start the agents on its members, and open UDP {port}; only if all of their \
-             STATE_DIRs are lost: `kubectl -n {} delete configmap {OBJECT_NAME}`, which \
-             bootstraps a new cluster",
-            kube.namespace()
-        ),
+        format!("start the agents on its members, and open UDP {port}; {otherwise}"),
     )
 }
 
@@ -368,16 +380,6 @@ pub(crate) fn addresses_changed(node_ips: &[IpAddr], found: &[IpAddr], used: &[I
     let other = |first: &IpAddr| used.first() != Some(first);
     node_ips.first().is_some_and(other) && found.first().is_some_and(other)
         || found.iter().any(|ip| !used.contains(ip))
-}
-
-/// Returns the condition for an unresponsive member without a Node that only an operator may evict.
-pub(crate) fn eviction_blocked(name: &str, why: &str) -> Condition {
-    Condition::new(
-        Health::Degraded,
-        Reason::NodeGone,
-        format!("the Node of {name} is gone, but it keeps its blocks: {why}"),
-        format!("if that machine is permanently off: `agent rmpeer {name} --force`"),
-    )
 }
 
 /// Returns a condition for members that are still alive although their Nodes are gone.
