@@ -1,6 +1,7 @@
 //! A test cluster in network namespaces, removed on drop.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -130,6 +131,29 @@ impl Cluster {
             netns = node.plan.netns
         ))?;
         node.netns().ip(&plan.node_links(&node.plan))
+    }
+
+    /// Replaces a node's machine with a newly installed one, which has this name and underlay
+    /// address. The given `pods` are lost. Starts no agent, and changes no Node object.
+    pub fn reinstall(
+        &mut self,
+        number: usize,
+        (name, address): (&str, IpAddr),
+        pods: &[Netns],
+    ) -> Result<()> {
+        let node = self.node_mut(number);
+        (node.plan.name, node.plan.address) = (name.to_owned(), address);
+        (node.spec_mut().name, node.spec_mut().address) = (name.to_owned(), address);
+        self.power_cut(number, pods)?;
+        let node = self.node(number);
+        std::fs::remove_dir_all(node.spec().state_dir())?;
+        std::fs::remove_dir_all(node.spec().conf_dir())?;
+        // Announce the new MAC address, as a booting machine does.
+        node.exec(&["sysctl", "-qw", "net.ipv4.conf.eth0.arp_notify=1"])?;
+        node.netns().ip(&format!(
+            "link set eth0 down\nlink set eth0 up\nroute replace default via {}\n",
+            self.plan.gateway
+        ))
     }
 
     /// Waits until all running agents can serve ADD. Returns the time waited.

@@ -332,6 +332,15 @@ impl KubeNode {
         self.boot()
     }
 
+    /// Powers the node off and boots it with an empty disk.
+    pub(crate) fn reinstall(&mut self) -> Result<()> {
+        self.power_off()?;
+        fs::remove_dir_all(&self.spec.disk)?;
+        fs::remove_dir_all(&self.spec.state_dir)?;
+        self.configure()?;
+        self.boot()
+    }
+
     /// Runs a command on the node as root and returns its stdout.
     pub fn exec(&self, argv: &[&str]) -> Result<String> {
         let output = self.output(argv)?;

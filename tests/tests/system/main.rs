@@ -82,6 +82,7 @@ mod recover;
 mod reference;
 mod rejections;
 mod repair;
+mod replacements;
 mod restart;
 mod rollout;
 mod routes;

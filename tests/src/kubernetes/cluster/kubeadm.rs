@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use super::KubeCluster;
+use super::{KubeCluster, REGISTRATION_TIMEOUT};
 use crate::kubernetes::api::{PORTS, start_etcd};
 use crate::kubernetes::binaries::Binaries;
 use crate::kubernetes::distribution::Distribution;
@@ -160,6 +160,48 @@ impl KubeCluster {
         }
         cluster.wait_registered()?;
         Ok(cluster)
+    }
+
+    /// Reinstalls these workers at once under their names, and joins them again. With
+    /// `deletes_nodes`, their Nodes are deleted first.
+    pub fn reinstall_workers(&mut self, numbers: &[usize], deletes_nodes: bool) -> Result<()> {
+        for number in numbers {
+            self.node_mut(*number).power_off()?;
+        }
+        for number in numbers {
+            self.reinstall(*number, deletes_nodes)?;
+        }
+        for number in numbers {
+            self.node_mut(*number).wait_booted()?;
+            // kubeadm refuses the name of a Node that is Ready.
+            self.kubectl.wait("the Node not to be Ready", REGISTRATION_TIMEOUT, || {
+                Ok(!self.ready()?.iter().any(|name| name == self.node(*number).name()))
+            })?;
+            self.join(*number, self.api(self.families()[0]), &[])?;
+        }
+        Ok(())
+    }
+
+    /// Reinstalls the control plane node of a cluster from [`Self::start_with_kubeadm`] without a
+    /// `podSubnet`. Only its certificates are kept, and the data in the external etcd.
+    pub fn reinstall_control_plane(&mut self) -> Result<()> {
+        let (certificates, backup) =
+            (self.node(1).file("etc/kubernetes/pki"), self.control_plane_files()?.join("pki"));
+        self.node_mut(1).power_off()?;
+        fs::rename(&certificates, &backup)?;
+        self.reinstall(1, false)?;
+        fs::rename(&backup, &certificates)?;
+        self.node_mut(1).wait_booted()?;
+        let version = format!("v{}", self.binaries.version("kube-apiserver")?.text);
+        let etcd = SocketAddr::new(self.families()[0].control_plane(), PORTS[1]);
+        self.init(&version, Topology::ExternalEtcd(etcd), None).with_context(|| self.log_tails())
+    }
+
+    fn reinstall(&mut self, number: usize, deletes_node: bool) -> Result<()> {
+        if deletes_node {
+            self.kubectl.delete(&["node", self.node(number).name()])?;
+        }
+        self.node_mut(number).reinstall()
     }
 
     fn join(&self, number: usize, api: SocketAddr, options: &[&str]) -> Result<()> {

@@ -89,7 +89,7 @@ pub(crate) fn add_node(cluster: &mut KubeCluster) -> Result<String> {
 }
 
 /// Verifies that all nodes form one network and that no block or address has two owners.
-fn verify_network(cluster: &KubeCluster) -> Result<String> {
+pub(super) fn verify_network(cluster: &KubeCluster) -> Result<String> {
     weft::wait_ready(cluster, MEMBERSHIP_TIMEOUT)?;
     workloads::wait(cluster)?;
     weft::wait_counts_match(cluster, MEMBERSHIP_TIMEOUT)?;

@@ -33,6 +33,7 @@ mod multicast;
 mod preflight;
 mod queries;
 mod reachability;
+mod reinstall;
 mod service_proxy;
 mod stopped;
 mod takeover;
