@@ -13,6 +13,7 @@ use weft_kube::bootstrap::Record;
 use weft_kube::recovery::{QuorumAssessment, RecoveryCandidate, RecoveryStep, Survivor};
 use weft_mesh::net::PeerNet;
 use weft_proto::api::ConsensusStatus;
+use weft_proto::id::NodeId;
 use weft_proto::ledger::Op;
 
 use crate::handles::Controller;
@@ -159,9 +160,7 @@ impl Outage {
             ),
             // The objection period is over, and this node is about to request the right to recover.
             None if head.cluster.is_some() && can_commit(controller).await => return Ok(()),
-            // Only voters watch Nodes, and earlier versions take no census. The next leader would
-            // never evict the lost voters, and non-voters would count them as voters forever.
-            None => record.leaving.extend(votes.voters.iter().filter(|n| !view.is_alive(**n))),
+            None => record.leaving.extend(lost_members(controller, &seen.record)),
         }
         // The write has no effect if the record has changed since it was read.
         let now = Instant::now();
@@ -201,6 +200,19 @@ pub(crate) async fn report_missed(controller: &Controller, record: &Record) {
     } else if controller.consensus.status().quorum {
         ctx.update_cache(move |cache| cache.abandoned_recovery = Some(at)).await;
     }
+}
+
+/// Returns the silent members whose Nodes the next leader may never have seen, so that it would not
+/// evict them: the voters, because earlier versions take no census, and those that have joined since
+/// the last census.
+fn lost_members(controller: &Controller, record: &Record) -> Vec<NodeId> {
+    let view = controller.mesh.view();
+    let members = controller.members();
+    let recent = members.iter().filter(|(node, member)| {
+        (1..member.joined_at).contains(&record.census.up_to) && !view.is_external(**node)
+    });
+    let all = record.votes.voters.iter().chain(recent.map(|(node, _)| node));
+    all.copied().filter(|node| !view.is_alive(*node)).collect()
 }
 
 /// Makes live nodes that this node evicted visible in the mesh again. They are otherwise hidden
