@@ -172,8 +172,8 @@ fn the_rules_copy_to_each_member_and_only_a_local_pods_datagrams_to_other_nodes(
     assert_eq!(
         rules,
         [
-            "[@nh,12,4] [!= 10.0.1.1] [10.0.1.1] [dup]",
-            "[meta iifgroup] [== 1.102.101.119] [10.0.2.0] [dup]",
+            "[r0 = @nh,12,4] [r0 != 10.0.1.1] [r0 = 10.0.1.1] [dup addr=r0]",
+            "[r0 = meta iifgroup] [r0 == 0x77656601] [r0 = 10.0.2.0] [dup addr=r0]",
             "[drop]",
         ]
     );

@@ -101,15 +101,19 @@ fn read_rules(node: &Node) -> Result<String> {
     rules.sort_by_cached_key(|rule| rule.split('#').next().map(str::to_owned));
     let normalize =
         |rule: &String| Vec::from_iter(rule.split(' ').map(normalize_word)).join(" ") + "\n";
+    let rules = String::from_iter(rules.iter().map(normalize));
+    let placeholder = format!("{:#x}", u32::from_ne_bytes(*b"self"));
     // A kernel without `nft_queue` gets the xtables target instead.
-    Ok(String::from_iter(rules.iter().map(normalize)).replace("[target NFQUEUE]", "[queue]"))
+    Ok(rules.replace(&placeholder, "NODE_NUMBER").replace("[target NFQUEUE", "[queue"))
 }
 
 fn normalize_word(word: &str) -> String {
-    match word.trim_end_matches(']').rsplit_once('-') {
+    let name = word.trim_end_matches([']', '"']);
+    let is_set = word.starts_with('@') || word.starts_with("set=");
+    match name.rsplit_once('-') {
         _ if word.starts_with('#') => "|".to_owned(),
-        Some((set, generation)) if set.starts_with('@') && generation.parse::<u32>().is_ok() => {
-            format!("{set}]")
+        Some((set, generation)) if is_set && generation.parse::<u32>().is_ok() => {
+            format!("{set}{}", &word[name.len()..])
         }
         _ => word.to_owned(),
     }

@@ -21,7 +21,7 @@ pub enum Field {
 
 impl Field {
     /// Recognizes an IP address, or its leading bytes if the packet's `family` is known.
-    pub(super) fn as_address(self, family: Option<Family>) -> Option<(End, Family)> {
+    pub(crate) fn as_address(self, family: Option<Family>) -> Option<(End, Family)> {
         let Self::Payload { base: NFT_PAYLOAD_NETWORK_HEADER, offset, len } = self else {
             return None;
         };
@@ -37,7 +37,7 @@ impl Field {
         fits.then_some((end, found))
     }
 
-    pub(super) fn as_port(self) -> Option<End> {
+    pub(crate) fn as_port(self) -> Option<End> {
         match self {
             Self::Payload { base: NFT_PAYLOAD_TRANSPORT_HEADER, offset: 0, len: 2 } => {
                 Some(End::Source)
