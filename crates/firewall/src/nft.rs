@@ -16,7 +16,7 @@ use ipnet::IpNet;
 use weft_netlink::codec::octets;
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::FIREWALL_LOG_GROUP;
 use weft_nftables::set::{Element, SetNames, SetSpec};
@@ -170,10 +170,10 @@ impl Ruleset<'_> {
         let mut entry = vec![accept(rule().established())];
         // Tunnel packets are untracked, so each of them needs this lookup.
         entry.extend(Family::ALL.map(|family| {
-            accept(
-                builder
-                    .is_in(in_family(family).load_address(true, family, REG), MEMBERS.of(family)),
-            )
+            accept(builder.is_in(
+                in_family(family).load_address(End::Source, family, REG),
+                MEMBERS.of(family),
+            ))
         }));
         let pod_cidrs = self.confirmed.cluster.routed_pod_cidrs.iter();
         entry.extend(pod_cidrs.map(|cidr| accept(in_family(Family::of_net(cidr)).source(*cidr))));
@@ -231,8 +231,10 @@ impl Builder<'_> {
             if self.support.fib {
                 // The node may get an address while the agent is down.
                 let unknown = self.is_not_in(load_destination(family), LOCAL.of(family));
-                let unknown =
-                    self.is_not_in(unknown.load_address(false, family, REG), IPVS.of(family));
+                let unknown = self.is_not_in(
+                    unknown.load_address(End::Destination, family, REG),
+                    IPVS.of(family),
+                );
                 rules.push(unknown.destination_local().jump(&local));
             }
         }
@@ -240,7 +242,7 @@ impl Builder<'_> {
         vec![
             ChainSpec::new(version.chain, rules),
             ChainSpec::new(&local, self.local_rules(version, filter)),
-            ChainSpec::new(&denied, denial_rules(filter.mode == FirewallMode::Audit)),
+            ChainSpec::new(&denied, denial_rules(filter.mode)),
         ]
     }
 
@@ -267,7 +269,8 @@ impl Builder<'_> {
         let mut rules = Vec::new();
         for family in Family::ALL {
             // After a failover, a node has no conntrack entries for the connections that it relays.
-            let frontend = load_port(in_family(family)).load_address(false, family, REG + 2);
+            let frontend =
+                load_port(in_family(family)).load_address(End::Destination, family, REG + 2);
             rules.extend([
                 accept(self.is_in(frontend, FRONTENDS.of(family))),
                 accept(self.is_in(load_destination(family), EGRESS_IPS.of(family))),
@@ -297,14 +300,15 @@ fn icmp_chain() -> ChainSpec {
     ChainSpec::new("allowed-icmp", ipv4.into_iter().chain(ipv6).map(accept))
 }
 
-fn denial_rules(is_audit: bool) -> Vec<Rule> {
+fn denial_rules(mode: FirewallMode) -> Vec<Rule> {
+    let is_audit = mode == FirewallMode::Audit;
     let [per_port, per_source, total] = LOG_RATES;
     let mut rules = vec![rule().load_family(REG).count_per_key(DENIED, REG)];
     rules.extend(Family::ALL.map(|family| {
         in_family(family)
             .load_dport(REG)
             .limit_per_key(LOGGED_PORTS, REG, per_port.into(), per_port)
-            .load_address(true, family, REG)
+            .load_address(End::Source, family, REG)
             .limit_per_key(LOGGED_SOURCES.of(family), REG, per_source.into(), per_source)
             .limit(total.into(), total)
             .log(firewall_log_prefix(is_audit), FIREWALL_LOG_GROUP, LOGGED_BYTES)
@@ -348,7 +352,7 @@ fn load_port(rule: Rule) -> Rule {
 }
 
 fn load_destination(family: Family) -> Rule {
-    in_family(family).load_address(false, family, REG)
+    in_family(family).load_address(End::Destination, family, REG)
 }
 
 fn accept(rule: Rule) -> Rule {

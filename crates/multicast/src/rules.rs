@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use weft_netlink::codec::{ifname, octets};
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::signals::{RELAY_MARK, REPORT_LOG_GROUP};
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::set::{Element, SetNames, SetSpec};
@@ -121,7 +121,7 @@ impl RuleBuilder<'_> {
     }
 
     fn look_up_domain(&self, rule: Rule) -> Rule {
-        rule.load_address(true, self.family, REG)
+        rule.load_address(End::Source, self.family, REG)
             .lookup(&self.names.get(SENDERS), REG, Some(REG))
             .store_priority()
     }
@@ -153,8 +153,8 @@ impl RuleBuilder<'_> {
         let (family, words) = (self.family, self.family.address_len() as u32 / 4);
         rule()
             .iif_group(POD_GROUP)
-            .load_address(true, family, REG)
-            .load_address(false, family, REG + words)
+            .load_address(End::Source, family, REG)
+            .load_address(End::Destination, family, REG + words)
             .load_dport(REG + 2 * words)
             .count_per_key(SENT_BYTES, REG)
     }

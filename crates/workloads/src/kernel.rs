@@ -16,7 +16,7 @@ use weft_netlink::socket::NetlinkError;
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::disabled;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{CtDirection, End, REG, Rule};
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::managed::ManagedTable;
 use weft_nftables::set::SetSpec;
@@ -178,7 +178,7 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
             "pod",
             [
                 rule().ct_new().goto("request"),
-                rule().l4proto(IPPROTO_TCP).syn().in_direction(true).goto("reply"),
+                rule().l4proto(IPPROTO_TCP).syn().in_direction(CtDirection::Reply).goto("reply"),
             ],
         ),
         ChainSpec::new(
@@ -192,7 +192,8 @@ fn build_chains(family: Family, pod_cidrs: &[IpNet]) -> Vec<ChainSpec> {
         ChainSpec::new("reply", replies.chain([rule().goto(EXTERNAL.replies)])),
     ];
     for sets in [INTERNAL, EXTERNAL, OVERFLOW] {
-        chains.extend([update_chain(family, &sets, true), update_chain(family, &sets, false)]);
+        let directions = [CtDirection::Original, CtDirection::Reply];
+        chains.extend(directions.map(|direction| update_chain(family, &sets, direction)));
     }
     chains
 }
@@ -209,33 +210,40 @@ fn port_register(family: Family) -> u32 {
 }
 
 /// Loads the server, the protocol and the server's port after the client in [`REG`].
-fn load_server(rule: Rule, family: Family, is_from_client: bool) -> Rule {
+fn load_server(rule: Rule, family: Family, direction: CtDirection) -> Rule {
     let port = port_register(family);
-    rule.load_address(!is_from_client, family, REG + family.address_len() as u32 / 4)
+    let (end, port_offset) = match direction {
+        CtDirection::Original => (End::Destination, 2),
+        CtDirection::Reply => (End::Source, 0),
+    };
+    rule.load_address(end, family, REG + family.address_len() as u32 / 4)
         .load_l4proto(port - 1)
-        .load_transport_field(if is_from_client { 2 } else { 0 }, 2, port)
+        .load_transport_field(port_offset, 2, port)
 }
 
 fn record_dialed_address(family: Family) -> Rule {
-    let client = Rule::default().was_dnat().iif_group(POD_GROUP).load_address(true, family, REG);
-    load_server(client, family, true)
+    let client =
+        Rule::default().was_dnat().iif_group(POD_GROUP).load_address(End::Source, family, REG);
+    load_server(client, family, CtDirection::Original)
         .load_original_daddr(family, port_register(family) + 1)
         .update_set(DIALED, REG)
 }
 
 /// Returns the chain that adds a packet's connection to the set with the same name.
-fn update_chain(family: Family, sets: &Sets, is_from_client: bool) -> ChainSpec {
-    let [set, overflow] =
-        [sets, &OVERFLOW].map(|it| if is_from_client { it.requests } else { it.replies });
+fn update_chain(family: Family, sets: &Sets, direction: CtDirection) -> ChainSpec {
+    let [set, overflow] = [sets, &OVERFLOW].map(|it| match direction {
+        CtDirection::Original => it.requests,
+        CtDirection::Reply => it.replies,
+    });
     let port = port_register(family);
     let load_key = |rule: Rule| {
-        let rule = match is_from_client {
-            true => rule.load_address(true, family, REG),
-            false => load_client_of_reply(rule, family),
+        let rule = match direction {
+            CtDirection::Original => rule.load_address(End::Source, family, REG),
+            CtDirection::Reply => load_client_of_reply(rule, family),
         };
         let rule =
             if *sets == OVERFLOW { rule.mask(REG, &vec![0; family.address_len()]) } else { rule };
-        load_server(rule, family, is_from_client)
+        load_server(rule, family, direction)
     };
     let with_port =
         [IPPROTO_TCP, IPPROTO_UDP, IPPROTO_SCTP].map(|it| load_key(Rule::default().l4proto(it)));

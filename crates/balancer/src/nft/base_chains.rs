@@ -14,8 +14,9 @@ use std::net::IpAddr;
 use weft_netlink::conntrack::uapi::{IPS_DST_NAT, IPS_EXPECTED, IPS_NAT_MASK};
 use weft_netlink::uapi::IPPROTO_TCP;
 use weft_nftables::chain::ChainSpec;
+use weft_nftables::expr::CtDirection;
 use weft_nftables::layout::Stage;
-use weft_nftables::layout::signals::{FORWARDED_MARK, RELAYED_MARK};
+use weft_nftables::layout::signals::{FORWARDED_MARK, INDIRECT_CLIENT_MARK};
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
 use super::builder::{Address, RuleBuilder, accept, discard, rule};
@@ -82,7 +83,9 @@ impl RuleBuilder<'_> {
         ];
         let mut routing = vec![from_tunnel().goto("returned")];
         if self.inputs.checks_marks {
-            routing.push(rule().has_mark_bits(FORWARDED_MARK & RELAYED_MARK).jump("clear-mark"));
+            routing.push(
+                rule().has_mark_bits(FORWARDED_MARK & INDIRECT_CLIENT_MARK).jump("clear-mark"),
+            );
         }
         let (first, last) = PROBE_PORTS.into_inner();
         routing.extend([
@@ -94,7 +97,7 @@ impl RuleBuilder<'_> {
         routing.extend(egress.routing_rule());
         let mut output = vec![
             to_alias().goto("local-error"),
-            self.too_big().in_direction(false).goto("local-too-big"),
+            self.too_big().in_direction(CtDirection::Original).goto("local-too-big"),
         ];
         if egress.has_addresses() {
             output.push(to_address().goto("egress-reply"));
@@ -104,7 +107,7 @@ impl RuleBuilder<'_> {
             self.is_in(to_node, OVERLAYS).jump("restore-destination"),
             maybe(Address::Source).goto("reply-leaves"),
         ];
-        let marks = [RELAYED_MARK].into_iter().chain(self.forwarded_mark());
+        let marks = [INDIRECT_CLIENT_MARK].into_iter().chain(self.forwarded_mark());
         [
             ChainSpec::at(Stage::BalancerRelayed, relayed),
             ChainSpec::at(Stage::BalancerInbound, inbound),

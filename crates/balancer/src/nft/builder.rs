@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use weft_dataplane::aliases::alias_range;
 use weft_layer2::NodeKey;
 use weft_netlink::uapi::*;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::set::SetNames;
 use weft_proto::Family;
 
@@ -86,8 +86,8 @@ impl RuleBuilder<'_> {
     /// Loads an address into [`REG`].
     pub(super) fn load(&self, rule: Rule, address: Address) -> Rule {
         match address {
-            Address::Source => rule.load_address(true, self.family, REG),
-            Address::Destination => rule.load_address(false, self.family, REG),
+            Address::Source => rule.load_address(End::Source, self.family, REG),
+            Address::Destination => rule.load_address(End::Destination, self.family, REG),
             Address::OriginalSource => rule.load_original_saddr(self.family, REG),
             Address::OriginalDestination => rule.load_original_daddr(self.family, REG),
             Address::ReplySource => rule.load_reply_saddr(self.family, REG),
@@ -147,7 +147,7 @@ impl RuleBuilder<'_> {
     pub(super) fn choose_node_by_port(&self, rule: Rule, offset: u32) -> Rule {
         let port = REG + self.address_registers();
         let key = rule
-            .load_address(false, self.family, REG)
+            .load_address(End::Destination, self.family, REG)
             .load_transport_field(offset, 2, port)
             .mask(port, &[0xff, 0]);
         self.choose_node_by(key, PORT_BLOCKS)
@@ -180,7 +180,8 @@ impl RuleBuilder<'_> {
     pub(super) fn load_virtual_ip(&self, rule: Rule, headers: Headers) -> Rule {
         match headers {
             Headers::PodReply => rule.load_original_daddr(self.family, REG),
-            _ => rule.load_address(headers == Headers::Reply, self.family, REG),
+            Headers::Reply => rule.load_address(End::Source, self.family, REG),
+            _ => rule.load_address(End::Destination, self.family, REG),
         }
     }
 
@@ -208,11 +209,11 @@ impl RuleBuilder<'_> {
         );
         let (_, destination, ports) = self.quoted_offsets(headers);
         match headers {
-            Headers::Outer => {
-                rule.load_address(true, self.family, address).load_transport_field(0, 2, port)
-            }
+            Headers::Outer => rule
+                .load_address(End::Source, self.family, address)
+                .load_transport_field(0, 2, port),
             Headers::Reply | Headers::PodReply => {
-                rule.load_address(false, self.family, address).load_dport(port)
+                rule.load_address(End::Destination, self.family, address).load_dport(port)
             }
             Headers::Quoted | Headers::QuotedFragment => rule
                 .load_transport_field(destination, 4 * self.address_registers(), address)

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{CtDirection, End, REG, Rule};
 use weft_nftables::layout::signals::{EGRESS_ROUTE_MASK, NO_EGRESS_IP_PRIORITY};
 use weft_nftables::set::SetNames;
 use weft_proto::Family;
@@ -94,7 +94,9 @@ impl EgressRules<'_> {
         let (mut chains, mut dispatch) = (Vec::new(), Vec::new());
         for (nat, mark) in self.routed() {
             let marker = format!("mark-{:08x}", nat.class);
-            entry.push(rule().in_direction(false).was_snat_to(nat.address).goto(&marker));
+            entry.push(
+                rule().in_direction(CtDirection::Original).was_snat_to(nat.address).goto(&marker),
+            );
             // A route through another interface, such as a VPN or a Docker bridge, stays in effect.
             let link = REG + u32::from(self.family.bits()) / 32;
             let key = rule().load_fixed_address(nat.address).load_route_oif_index(link);
@@ -117,8 +119,11 @@ impl EgressRules<'_> {
     /// Accepts exempt destinations, and otherwise goes to `next` with the pod's class as the tc priority.
     fn classify(&self, next: &str) -> Vec<Rule> {
         let mut rules = self.to_each(&self.inputs.exempt_cidrs, &accept);
-        let to_node =
-            rule().load_address(false, self.family, REG).lookup(&self.names.get(NODES), REG, None);
+        let to_node = rule().load_address(End::Destination, self.family, REG).lookup(
+            &self.names.get(NODES),
+            REG,
+            None,
+        );
         let class = rule().load_iif(REG).lookup(&self.names.get(POD_CLASSES), REG, Some(REG));
         rules.extend([accept(to_node), class.store_priority().goto(next)]);
         rules

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::Stage;
 use weft_proto::Family;
 use weft_proto::names::{POD_GROUP, VXLAN};
@@ -103,7 +103,11 @@ impl RuleBuilder<'_> {
         let mut rules = vec![self.canary_snat_rule()];
         // A node refuses to route a packet from its own address.
         let next_node = REG + self.address_registers();
-        let nodes = self.load(rule(), Address::Source).load_address(false, self.family, next_node);
+        let nodes = self.load(rule(), Address::Source).load_address(
+            End::Destination,
+            self.family,
+            next_node,
+        );
         let to_client = self.is_in(nodes, NODE_PAIRS);
         rules.extend(
             self.inputs.overlay.map(|own| to_client.snat_to_ports(own, FIRST_SNAT_PORT, u16::MAX)),
@@ -112,8 +116,10 @@ impl RuleBuilder<'_> {
         let (first, last) = SENT_BACK_PORTS.into_inner();
         for new in [rule().initial_syn().l4proto(IPPROTO_TCP), rule().l4proto(IPPROTO_UDP)] {
             let sender = new.iif_prefix(VXLAN).load_source_mac(REG);
-            let is_sent_back =
-                self.is_in(sender.load_address(false, self.family, REG + 2), SENDER_OVERLAYS);
+            let is_sent_back = self.is_in(
+                sender.load_address(End::Destination, self.family, REG + 2),
+                SENDER_OVERLAYS,
+            );
             let client = self.load(is_sent_back, Address::Source);
             rules.push(client.snat_to_loaded_with_ports(self.family, first, last));
         }

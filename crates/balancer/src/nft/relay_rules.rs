@@ -8,8 +8,8 @@
 
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
-use weft_nftables::layout::signals::{RELAY_MARK, RELAYED_MARK};
+use weft_nftables::expr::{CtDirection, End, REG, Rule};
+use weft_nftables::layout::signals::{INDIRECT_CLIENT_MARK, RELAY_MARK};
 use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::builder::{Address, Headers, RuleBuilder, accept, discard, leave, rule};
@@ -26,7 +26,7 @@ impl RuleBuilder<'_> {
 
     /// Returns the chains around conntrack for the packets that arrive through the tunnel.
     fn arrival_chains(&self) -> [ChainSpec; 4] {
-        let mut set_mark = vec![accept(rule().has_mark(RELAY_MARK).set_mark(RELAYED_MARK))];
+        let mut set_mark = vec![accept(rule().has_mark(RELAY_MARK).set_mark(INDIRECT_CLIENT_MARK))];
         set_mark.push(accept(self.mark_forwarded(rule())));
         let from_tunnel = self.load(rule().iif_prefix(VXLAN), Address::Destination);
         let mut request = vec![self.is_in(from_tunnel, ADDRESSES).goto("set-mark")];
@@ -82,7 +82,8 @@ impl RuleBuilder<'_> {
             rule().goto("egress-reply"),
         ];
         // A pod on another node has used an egress IP to reach this node, or one of its ports with DNAT.
-        let egress_reply = self.egress_reply_rules(|| rule().in_direction(true), "reroute");
+        let egress_reply =
+            self.egress_reply_rules(|| rule().in_direction(CtDirection::Reply), "reroute");
         let record = [IPPROTO_TCP, IPPROTO_UDP].map(|protocol| {
             self.load_flow(rule().l4proto(protocol), Headers::Outer).add_to_set(BLOCKED_FLOWS, REG)
         });
@@ -95,7 +96,8 @@ impl RuleBuilder<'_> {
             discard(rule()),
         ];
         let saved = REG + 8;
-        let untracked = self.address_to_node(rule().load_address(false, self.family, saved));
+        let untracked =
+            self.address_to_node(rule().load_address(End::Destination, self.family, saved));
         let untracked = self.load_packet_id(untracked).update_map(
             DESTINATIONS,
             REG,
@@ -127,7 +129,7 @@ impl RuleBuilder<'_> {
         let restore = |loaded: Rule| loaded.store_destination(self.family).goto("restored");
         let relayed = self.is_alias(rule(), Address::ReplySource);
         let rules = [
-            restore(self.load(rule().in_direction(true), Address::OriginalSource)),
+            restore(self.load(rule().in_direction(CtDirection::Reply), Address::OriginalSource)),
             restore(self.load(relayed, Address::OriginalDestination)),
             leave(rule().was_dnat()),
             restore(self.load(rule(), Address::OriginalDestination)),

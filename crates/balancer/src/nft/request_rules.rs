@@ -22,7 +22,7 @@ use weft_netlink::conntrack::uapi::{IPS_EXPECTED, IPS_NAT_MASK};
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{REG, Rule};
-use weft_nftables::layout::signals::RELAYED_MARK;
+use weft_nftables::layout::signals::INDIRECT_CLIENT_MARK;
 use weft_proto::names::{POD_GROUP, VXLAN};
 
 use super::builder::{Headers, ICMP_ID_OFFSET, RuleBuilder, accept, discard, leave, rule};
@@ -239,5 +239,5 @@ impl RuleBuilder<'_> {
 
 /// Matches a packet that another node has sent to this one.
 fn from_other_node() -> Rule {
-    rule().iif_prefix(VXLAN).lacks_mark(RELAYED_MARK)
+    rule().iif_prefix(VXLAN).lacks_mark(INDIRECT_CLIENT_MARK)
 }

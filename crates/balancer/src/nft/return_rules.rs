@@ -14,8 +14,8 @@
 use weft_netlink::conntrack::uapi::{IPS_ASSURED, IPS_EXPECTED, IPS_NAT_MASK};
 use weft_netlink::uapi::IPPROTO_TCP;
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
-use weft_nftables::layout::signals::{EGRESS_ROUTE_MASK, RELAYED_MARK};
+use weft_nftables::expr::{CtDirection, End, REG, Rule};
+use weft_nftables::layout::signals::{EGRESS_ROUTE_MASK, INDIRECT_CLIENT_MARK};
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
 use super::builder::{Address, Headers, RuleBuilder, accept, discard, leave, rule};
@@ -56,7 +56,7 @@ impl RuleBuilder<'_> {
             self.choose_node_by(rule().load_source_mac(REG), SENDERS).goto("new-hop"),
         ];
         let address_and_hop = rule()
-            .load_address(false, self.family, REG)
+            .load_address(End::Destination, self.family, REG)
             .load_priority(REG + self.address_registers());
         [
             ChainSpec::new("record-hop", [rule().jump("identify-hop"), rule().set_priority(0)]),
@@ -97,7 +97,7 @@ impl RuleBuilder<'_> {
     fn find_hop_chains(&self, headers: Headers) -> [ChainSpec; 3] {
         let next = &headers.chain("send");
         // On a detour, a reply can pass a node that it has already left. The stored hop would make it loop.
-        let direct = rule().lacks_mark(RELAYED_MARK);
+        let direct = rule().lacks_mark(INDIRECT_CLIENT_MARK);
         let recalled = self.choose_node_by(self.load_flow(direct, headers), HOPS);
         let to_owner =
             || self.choose_node_by(self.load_virtual_ip(rule(), headers), OWNERS).goto(next);
@@ -146,10 +146,13 @@ impl RuleBuilder<'_> {
     fn pod_reply_chains(&self) -> [ChainSpec; 2] {
         let reply = self.may_be_forwarded(rule(), Address::OriginalDestination);
         // A pod has opened a connection that a conntrack helper expects, as with TFTP.
-        let related = rule().has_ct_status(IPS_EXPECTED).iif_group(POD_GROUP).in_direction(false);
+        let related = rule()
+            .has_ct_status(IPS_EXPECTED)
+            .iif_group(POD_GROUP)
+            .in_direction(CtDirection::Original);
         let related = self.choose_node_by(self.load(related, Address::ReplyDestination), OWNERS);
         let translated = [
-            reply.iif_group(POD_GROUP).in_direction(true).goto("pod-reply"),
+            reply.iif_group(POD_GROUP).in_direction(CtDirection::Reply).goto("pod-reply"),
             self.canary_answer_rule(),
             related.goto(&Headers::PodReply.chain("send")),
         ];

@@ -14,7 +14,7 @@ use weft_netlink::codec::octets;
 use weft_netlink::conntrack::Tuple;
 use weft_netlink::socket::NetlinkError;
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{CtDirection, End, REG, Rule};
 use weft_nftables::layout::signals::KNOWS_ALIASES_PRIORITY;
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::managed::ManagedTable;
@@ -41,7 +41,7 @@ pub(crate) fn table_id() -> TableId {
 /// Returns the chain with which a family's own table signals that it still has this version's rules.
 pub(super) fn signal_chain(names: &SetNames, family: Family) -> ChainSpec {
     let to_address =
-        rule().load_address(false, family, REG).lookup(&names.get(ADDRESSES), REG, None);
+        rule().load_address(End::Destination, family, REG).lookup(&names.get(ADDRESSES), REG, None);
     ChainSpec::at(Stage::RollbackSignal, [to_address.set_priority(KNOWS_ALIASES_PRIORITY)])
 }
 
@@ -91,14 +91,16 @@ fn chains(names: &SetNames) -> Vec<ChainSpec> {
         ]);
         let destination = REG + family.address_len() as u32 / 4;
         let to_alias = || {
-            let address = rule().family(family).load_address(false, family, REG);
+            let address = rule().family(family).load_address(End::Destination, family, REG);
             address.lookup(&names.get(aliases), REG, None)
         };
-        let from = |reply| to_alias().in_direction(reply).load_tuple(family);
+        let from = |direction| to_alias().in_direction(direction).load_tuple(family);
         // The entry still has the virtual IP. `nft` cannot list a map lookup inside a concatenation.
         record.extend([
-            from(false).load_original_daddr(family, destination).update_set(flows, REG),
-            from(true).load_reply_daddr(family, destination).update_set(flows, REG),
+            from(CtDirection::Original)
+                .load_original_daddr(family, destination)
+                .update_set(flows, REG),
+            from(CtDirection::Reply).load_reply_daddr(family, destination).update_set(flows, REG),
             // If no rule has chosen a node, the packet would leave with the alias.
             discard(to_alias().default_priority()),
         ]);

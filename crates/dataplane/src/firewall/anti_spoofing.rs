@@ -9,7 +9,7 @@ use super::spec::{AddRule, ElementKey};
 use crate::intent::PodIntent;
 use weft_netlink::codec::{ifname, octets};
 use weft_netlink::uapi::NF_DROP;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 
 /// Adds the anti-spoofing rules. No earlier rule in `guard` may accept packets from pods.
 pub(crate) fn add_rules(add: &mut AddRule<'_>) {
@@ -22,7 +22,7 @@ pub(crate) fn add_rules(add: &mut AddRule<'_>) {
             .iif_group(POD_GROUP)
             .family(family)
             .load_iif(REG)
-            .load_address(true, family, REG + 4)
+            .load_address(End::Source, family, REG + 4)
             .not_in(set, REG);
         add("guard", spoofed.verdict(NF_DROP, None));
     }

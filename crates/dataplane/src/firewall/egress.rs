@@ -10,8 +10,8 @@ use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 use super::spec::{AddRule, net};
 use crate::DataplaneConfig;
 use weft_netlink::uapi::{IPPROTO_UDP, NF_DROP, NFT_JUMP, NFT_RETURN};
-use weft_nftables::expr::Rule;
 use weft_nftables::expr::nat::PortSelection;
+use weft_nftables::expr::{CtDirection, Rule};
 
 /// Chain that drops invalid egress packets. It exists only if some destinations are exempt from
 /// masquerading.
@@ -65,7 +65,7 @@ pub(crate) fn drop_misrouted(ranges: &[IpNet], add: &mut AddRule<'_>) {
     let external =
         ipv4_ranges().fold(Rule::default().ip_version(Family::V4), Rule::not_destination);
     let to_veth = external.oif_prefix(BRIDGE).not_oif_prefix(VXLAN);
-    let masqueraded = to_veth.iif_group(POD_GROUP).was_snat().in_direction(false);
+    let masqueraded = to_veth.iif_group(POD_GROUP).was_snat().in_direction(CtDirection::Original);
     add("forward", ipv4_ranges().fold(masqueraded, Rule::not_next_hop).verdict(NF_DROP, None));
 }
 

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use weft_netlink::codec::{ifname, octets};
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::NO_EGRESS_IP_PRIORITY;
 use weft_nftables::set::SetSpec;
@@ -155,7 +155,7 @@ impl GuardRules {
             let mut passing = vec![
                 Rule::default().has_priority(NO_EGRESS_IP_PRIORITY).set_priority(0),
                 Rule::default().load_iif(REG).lookup(released, REG, None),
-                in_family().load_address(false, family, REG).lookup(nodes, REG, None),
+                in_family().load_address(End::Destination, family, REG).lookup(nodes, REG, None),
             ];
             let cidrs = exempt.iter().filter(|cidr| Family::of_net(cidr) == family);
             passing.extend(cidrs.map(|cidr| in_family().destination(*cidr)));
@@ -177,7 +177,7 @@ fn add_router_rules(family: Family, add: &mut AddRule<'_>) {
     for translated in [Rule::default().was_snat().iif_prefix(BRIDGE), Rule::default().was_dnat()] {
         let to_router = translated
             .family(family)
-            .load_address(false, family, REG)
+            .load_address(End::Destination, family, REG)
             .load_l4proto(REG + words)
             .load_dport(REG + words + 1)
             .lookup(names(family).routers, REG, None);

@@ -11,8 +11,8 @@ use weft_netlink::sysctl;
 use weft_netlink::uapi::{
     IPPROTO_TCP, NFPROTO_INET, NFT_RETURN, TCPHDR_FIN, TCPHDR_RST, TCPHDR_SYN,
 };
-use weft_nftables::expr::Rule;
 use weft_nftables::expr::queue::QueueExpression;
+use weft_nftables::expr::{CtDirection, Rule};
 use weft_nftables::fib;
 use weft_nftables::layout::signals::{
     LABEL_BYPASSED, LABEL_CLIENT_RESET, LABEL_ENDED, LABEL_LATER_FIN, LABEL_REVIVED,
@@ -64,11 +64,26 @@ pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
         } else {
             // Accelerate NAT only for a local pod: as the client, or as the server behind this node's DNAT,
             // as with a LoadBalancer IP. A node that only passes a connection on uses the slow path.
-            add("busy", tcp().in_direction(false).iif_group(POD_GROUP).goto("translated"));
-            add("busy", tcp().in_direction(true).oif_group(POD_GROUP).goto("translated"));
+            add(
+                "busy",
+                tcp().in_direction(CtDirection::Original).iif_group(POD_GROUP).goto("translated"),
+            );
+            add(
+                "busy",
+                tcp().in_direction(CtDirection::Reply).oif_group(POD_GROUP).goto("translated"),
+            );
             let served = || tcp().was_dnat();
-            add("busy", served().in_direction(false).oif_group(POD_GROUP).goto("translated"));
-            add("busy", served().in_direction(true).iif_group(POD_GROUP).goto("translated"));
+            add(
+                "busy",
+                served()
+                    .in_direction(CtDirection::Original)
+                    .oif_group(POD_GROUP)
+                    .goto("translated"),
+            );
+            add(
+                "busy",
+                served().in_direction(CtDirection::Reply).iif_group(POD_GROUP).goto("translated"),
+            );
         }
         port_reuse::add_rules("translated", add);
         add("translated", Rule::default().goto("eligible"));
@@ -80,15 +95,17 @@ pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
 /// Adds the rules that keep a connection on the slow path after a RST, and tell the agent what has
 /// followed the RST.
 fn add_label_rules(add: &mut AddRule<'_>) {
-    let syn = || Rule::default().in_direction(false).has_tcp_flag(TCPHDR_SYN);
+    let syn = || Rule::default().in_direction(CtDirection::Original).has_tcp_flag(TCPHDR_SYN);
     add("after-reset", syn().add_label(LABEL_ENDED).verdict(NFT_RETURN, None));
     add("after-reset", Rule::default().has_tcp_flag(TCPHDR_FIN).add_label(LABEL_LATER_FIN));
     let reset_again = Rule::default().has_tcp_flag(TCPHDR_RST).has_label(LABEL_REVIVED);
     add("eligible", reset_again.add_label(LABEL_ENDED));
-    for (reply, reset) in [(false, LABEL_CLIENT_RESET), (true, LABEL_SERVER_RESET)] {
-        let rst = Rule::default().has_tcp_flag(TCPHDR_RST).in_direction(reply);
+    for (direction, reset) in
+        [(CtDirection::Original, LABEL_CLIENT_RESET), (CtDirection::Reply, LABEL_SERVER_RESET)]
+    {
+        let rst = Rule::default().has_tcp_flag(TCPHDR_RST).in_direction(direction);
         add("eligible", rst.add_label(reset).verdict(NFT_RETURN, None));
-        let sent_again = Rule::default().in_direction(reply).has_label(reset);
+        let sent_again = Rule::default().in_direction(direction).has_label(reset);
         add("after-reset", sent_again.add_label(LABEL_REVIVED));
     }
     for reset in [LABEL_CLIENT_RESET, LABEL_SERVER_RESET] {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use weft_netlink::uapi::{IPPROTO_TCP, TCPHDR_FIN, TCPHDR_RST};
 use weft_nftables::expr::queue::QueueExpression;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{CtDirection, REG, Rule};
 use weft_nftables::layout::signals::{
     HANDOVER_QUEUE, LABEL_CLIENT_RESET, LABEL_LATER_FIN, LABEL_SERVER_RESET,
 };
@@ -31,9 +31,15 @@ pub(super) fn sets() -> [SetSpec; 2] {
 /// Adds the rules that remember the reset connections among those that pass `chain`.
 pub(super) fn add_rules(chain: &'static str, add: &mut AddRule<'_>) {
     // The client goes on, so its RST was spurious. The following rules take precedence.
-    let revived = Rule::default().has_label(LABEL_CLIENT_RESET).in_direction(false);
+    let revived = Rule::default().has_label(LABEL_CLIENT_RESET).in_direction(CtDirection::Original);
     add(chain, revived.lacks_label(LABEL_LATER_FIN).jump("forget"));
-    add(chain, Rule::default().has_tcp_flag(TCPHDR_RST).in_direction(false).jump("remember"));
+    add(
+        chain,
+        Rule::default()
+            .has_tcp_flag(TCPHDR_RST)
+            .in_direction(CtDirection::Original)
+            .jump("remember"),
+    );
     // Also remember a FIN after a spurious RST, because conntrack may ignore it.
     for reset in [LABEL_CLIENT_RESET, LABEL_SERVER_RESET] {
         add(chain, Rule::default().has_tcp_flag(TCPHDR_FIN).has_label(reset).jump("remember"));

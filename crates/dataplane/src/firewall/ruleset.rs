@@ -24,7 +24,7 @@ use crate::intent::{Intent, IsolatedSubnet, PodIntent};
 use weft_netlink::codec::{ip, octets};
 use weft_netlink::uapi::*;
 use weft_nftables::expr::nat::PortSelection;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{CtDirection, End, REG, Rule};
 use weft_proto::settings::EncryptionMode;
 
 const STAGES: [Stage; 6] = [
@@ -257,7 +257,10 @@ fn add_filter_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     add("forward", looping.jump("reentering"));
     // A pod that is not masqueraded reaches this node's NodePorts with its own address. The reply of
     // an endpoint on another node arrives through the tunnel, and must leave through it.
-    add("reentering", Rule::default().was_dnat().in_direction(true).verdict(NFT_RETURN, None));
+    add(
+        "reentering",
+        Rule::default().was_dnat().in_direction(CtDirection::Reply).verdict(NFT_RETURN, None),
+    );
     add("reentering", Rule::default().verdict(NF_DROP, None));
     // This must precede the `goto` that leaves the chain for SYN and SYN-ACK packets.
     egress::drop_invalid(params.ranges, params.config, add);
@@ -329,7 +332,7 @@ fn add_host_port_rules(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &m
     ] {
         let on_address = Rule::default()
             .family(family)
-            .load_address(false, family, REG)
+            .load_address(End::Destination, family, REG)
             .load_l4proto(REG + words)
             .load_dport(REG + words + 1)
             .lookup(on, REG, Some(REG))
@@ -355,8 +358,8 @@ fn add_host_port_rules(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &m
             .oif_prefix(BRIDGE)
             .was_dnat()
             .family(family)
-            .load_address(true, family, REG)
-            .load_address(false, family, REG + words)
+            .load_address(End::Source, family, REG)
+            .load_address(End::Destination, family, REG + words)
             .lookup(hairpin, REG, None);
         add("postrouting", snat_to_overlay(hairpin_rule, family, overlay));
     }

@@ -11,7 +11,7 @@ use weft_netlink::codec::{attr, ip};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 use weft_nftables::batch::for_each_element;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::signals::{PROBE_PRIORITY, RELAY_MARK};
 use weft_nftables::layout::tables::NFT_TABLE;
 use weft_nftables::set::SetSpec;
@@ -52,9 +52,9 @@ pub(super) fn add_rules(vxlan_port: u16, underlay: &[IpAddr], add: &mut AddRule<
         // Exclude probes, including relayed ones of other nodes. Otherwise probes would keep
         // triggering each other.
         let leaving = tunnel().not_priority(PROBE_PRIORITY).lacks_mark(RELAY_MARK);
-        let leaving = leaving.load_address(false, family, REG);
+        let leaving = leaving.load_address(End::Destination, family, REG);
         add("local", leaving.add_to_set(sent, REG));
-        add("arriving", tunnel().load_address(true, family, REG).add_to_set(received, REG));
+        add("arriving", tunnel().load_address(End::Source, family, REG).add_to_set(received, REG));
     }
 }
 

@@ -20,6 +20,16 @@ const SPECIAL_STATUS_BITS: u32 = IPS_SEQ_ADJUST
     | IPS_OFFLOAD
     | IPS_HW_OFFLOAD;
 
+/// The direction of a packet in its connection, with the kernel's numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum CtDirection {
+    /// From the client to the server.
+    Original = 0,
+    /// From the server to the client.
+    Reply = 1,
+}
+
 impl Rule {
     /// Loads the conntrack field `key`.
     pub(super) fn load_ct(self, key: u32) -> Self {
@@ -30,11 +40,11 @@ impl Rule {
     }
 
     /// Loads the conntrack field `key` of the original or the reply direction into `reg`.
-    fn load_directed_ct(self, key: u32, reply: bool, reg: u32) -> Self {
+    fn load_directed_ct(self, key: u32, direction: CtDirection, reg: u32) -> Self {
         self.expr("ct", |w| {
             w.attr_be32(NFTA_CT_DREG, reg);
             w.attr_be32(NFTA_CT_KEY, key);
-            w.attr_u8(NFTA_CT_DIRECTION, reply.into());
+            w.attr_u8(NFTA_CT_DIRECTION, direction as u8);
         })
     }
 
@@ -42,7 +52,7 @@ impl Rule {
     pub fn load_original_daddr(self, family: Family, reg: u32) -> Self {
         self.load_directed_ct(
             if family.is_ipv6() { NFT_CT_DST_IP6 } else { NFT_CT_DST_IP },
-            false,
+            CtDirection::Original,
             reg,
         )
     }
@@ -50,19 +60,19 @@ impl Rule {
     /// Loads the connection's source address before SNAT into `reg`.
     pub fn load_original_saddr(self, family: Family, reg: u32) -> Self {
         let key = if family.is_ipv6() { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP };
-        self.load_directed_ct(key, false, reg)
+        self.load_directed_ct(key, CtDirection::Original, reg)
     }
 
     /// Loads the connection's destination address after DNAT into `reg`.
     pub fn load_reply_saddr(self, family: Family, reg: u32) -> Self {
         let key = if family.is_ipv6() { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP };
-        self.load_directed_ct(key, true, reg)
+        self.load_directed_ct(key, CtDirection::Reply, reg)
     }
 
     /// Loads the connection's source address after SNAT into `reg`.
     pub fn load_reply_daddr(self, family: Family, reg: u32) -> Self {
         let key = if family.is_ipv6() { NFT_CT_DST_IP6 } else { NFT_CT_DST_IP };
-        self.load_directed_ct(key, true, reg)
+        self.load_directed_ct(key, CtDirection::Reply, reg)
     }
 
     /// Matches a connection whose source address after SNAT is `address`.
@@ -72,12 +82,12 @@ impl Rule {
 
     /// Loads the connection's protocol into `reg`. For an ICMP error, that is the quoted packet's.
     pub fn load_ct_protocol(self, reg: u32) -> Self {
-        self.load_directed_ct(NFT_CT_PROTOCOL, false, reg)
+        self.load_directed_ct(NFT_CT_PROTOCOL, CtDirection::Original, reg)
     }
 
     /// Loads the connection's destination port before DNAT into `reg`.
     pub fn load_original_dport(self, reg: u32) -> Self {
-        self.load_directed_ct(NFT_CT_PROTO_DST, false, reg)
+        self.load_directed_ct(NFT_CT_PROTO_DST, CtDirection::Original, reg)
     }
 
     /// Loads the addresses and then the ports of the connection's original tuple, starting at [`REG`].
@@ -85,7 +95,7 @@ impl Rule {
         let words = family.address_len() as u32 / 4;
         self.load_original_saddr(family, REG)
             .load_original_daddr(family, REG + words)
-            .load_directed_ct(NFT_CT_PROTO_SRC, false, REG + 2 * words)
+            .load_directed_ct(NFT_CT_PROTO_SRC, CtDirection::Original, REG + 2 * words)
             .load_original_dport(REG + 2 * words + 1)
     }
 
@@ -112,9 +122,9 @@ impl Rule {
 
     /// Matches the first packet in a connection's reply direction.
     pub fn first_reply(self) -> Self {
-        self.load_directed_ct(NFT_CT_PKTS, true, REG)
+        self.load_directed_ct(NFT_CT_PKTS, CtDirection::Reply, REG)
             .equals(REG, &1_u64.to_ne_bytes())
-            .in_direction(true)
+            .in_direction(CtDirection::Reply)
     }
 
     /// Matches a connection that has no SNAT, helper or offload.
@@ -145,7 +155,7 @@ impl Rule {
     pub fn set_original_zone(self, zone: u16) -> Self {
         self.load_immediate(REG, &zone.to_ne_bytes()).expr("ct", |w| {
             w.attr_be32(NFTA_CT_KEY, NFT_CT_ZONE);
-            w.attr_u8(NFTA_CT_DIRECTION, 0);
+            w.attr_u8(NFTA_CT_DIRECTION, CtDirection::Original as u8);
             w.attr_be32(NFTA_CT_SREG, REG);
         })
     }
@@ -173,8 +183,8 @@ impl Rule {
     }
 
     /// Matches packets in conntrack's reply direction if `reply` is true, else in the original one.
-    pub fn in_direction(self, reply: bool) -> Self {
-        self.load_ct(NFT_CT_DIRECTION).equals(REG, &[u8::from(reply)])
+    pub fn in_direction(self, direction: CtDirection) -> Self {
+        self.load_ct(NFT_CT_DIRECTION).equals(REG, &[direction as u8])
     }
 
     /// Matches if the connection has this conntrack label. `nft` can display only one bit per
@@ -219,7 +229,7 @@ impl Rule {
     /// if the entry of an earlier connection between the same ports has outlived its RST.
     pub fn tcp_reopening(self) -> Self {
         const CT_STATE_ESTABLISHED: u32 = 1 << 1;
-        let syn = self.initial_syn().l4proto(IPPROTO_TCP).in_direction(false);
+        let syn = self.initial_syn().l4proto(IPPROTO_TCP).in_direction(CtDirection::Original);
         syn.load_ct(NFT_CT_STATE)
             .mask(REG, &CT_STATE_ESTABLISHED.to_ne_bytes())
             .differs(REG, &[0; 4])

@@ -28,6 +28,9 @@ use weft_proto::Family;
 
 use weft_netlink::uapi::*;
 
+pub use self::ct::CtDirection;
+pub use crate::read::End;
+
 /// The register that expressions use unless they take one as an argument.
 pub const REG: u32 = NFT_REG32_00;
 
@@ -227,23 +230,23 @@ impl Rule {
 
     /// Matches a source address in `net`. The rule must also match the family, before or after.
     pub fn source(self, net: IpNet) -> Self {
-        self.address(true, NFT_CMP_EQ, net)
+        self.address(End::Source, NFT_CMP_EQ, net)
     }
 
     /// Matches a source address outside `net`. The rule must also match the family, before or
     /// after.
     pub fn not_source(self, net: IpNet) -> Self {
-        self.address(true, NFT_CMP_NEQ, net)
+        self.address(End::Source, NFT_CMP_NEQ, net)
     }
 
     /// Matches a destination in `net`. The rule must also match the family, before or after.
     pub fn destination(self, net: IpNet) -> Self {
-        self.address(false, NFT_CMP_EQ, net)
+        self.address(End::Destination, NFT_CMP_EQ, net)
     }
 
     /// Matches a destination outside `net`. The rule must also match the family, before or after.
     pub fn not_destination(self, net: IpNet) -> Self {
-        self.address(false, NFT_CMP_NEQ, net)
+        self.address(End::Destination, NFT_CMP_NEQ, net)
     }
 
     /// Matches if the next hop of the packet's route is outside `net`.
@@ -251,8 +254,8 @@ impl Rule {
         self.load_next_hop(Family::of_net(&net)).compare_prefix(NFT_CMP_NEQ, net)
     }
 
-    fn address(self, source: bool, op: u32, net: IpNet) -> Self {
-        self.load_address(source, Family::of_net(&net), REG).compare_prefix(op, net)
+    fn address(self, end: End, op: u32, net: IpNet) -> Self {
+        self.load_address(end, Family::of_net(&net), REG).compare_prefix(op, net)
     }
 
     /// Matches if the address in [`REG`] is in `net`. Overwrites the register.
@@ -272,9 +275,12 @@ impl Rule {
         rule.compare(REG, op, &network)
     }
 
-    /// Loads the source address, or else the destination address, into `reg`.
-    pub fn load_address(self, source: bool, family: Family, reg: u32) -> Self {
-        let offset = if source { source_offset(family) } else { destination_offset(family) };
+    /// Loads the source or the destination address into `reg`.
+    pub fn load_address(self, end: End, family: Family, reg: u32) -> Self {
+        let offset = match end {
+            End::Source => source_offset(family),
+            End::Destination => destination_offset(family),
+        };
         self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, family.address_len() as u32, reg)
     }
 
@@ -282,9 +288,9 @@ impl Rule {
     pub fn load_source_range(self, family: Family, prefix_len: u8, reg: u32) -> Self {
         let prefix = IpNet::new_assert(family.unspecified(), prefix_len);
         let last = reg + family.address_len() as u32 / 4;
-        self.load_address(true, family, reg)
+        self.load_address(End::Source, family, reg)
             .mask(reg, &octets(prefix.netmask()))
-            .load_address(true, family, last)
+            .load_address(End::Source, family, last)
             .set_bits(last, &octets(prefix.hostmask()))
     }
 

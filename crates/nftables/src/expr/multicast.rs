@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use weft_proto::Family;
 
-use super::{REG, Rule};
+use super::{End, REG, Rule};
 use weft_netlink::codec::octets;
 use weft_netlink::uapi::*;
 
@@ -21,7 +21,7 @@ impl Rule {
 
     /// Matches a destination in `first..=last`.
     pub fn destination_between(self, first: IpAddr, last: IpAddr) -> Self {
-        self.load_address(false, Family::of(first), REG)
+        self.load_address(End::Destination, Family::of(first), REG)
             .compare(REG, NFT_CMP_GTE, &octets(first))
             .compare(REG, NFT_CMP_LTE, &octets(last))
     }

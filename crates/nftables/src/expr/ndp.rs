@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use weft_proto::Family;
 
-use super::{REG, Rule};
+use super::{End, REG, Rule};
 use weft_netlink::uapi::*;
 
 // Headers of the link-layer address options: type, and length in units of eight bytes.
@@ -80,7 +80,7 @@ impl Rule {
         let flags = ND_NA_FLAG_ROUTER
             | ND_NA_FLAG_SOLICITED
             | if overrides { ND_NA_FLAG_OVERRIDE } else { 0 };
-        self.load_address(true, Family::V6, REG).send_advertisement(flags, mac)
+        self.load_address(End::Source, Family::V6, REG).send_advertisement(flags, mac)
     }
 
     /// Rewrites a solicitation into an advertisement for the destination in [`REG`], and sends it back.

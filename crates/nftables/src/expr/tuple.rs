@@ -2,7 +2,7 @@
 
 use weft_proto::Family;
 
-use super::{REG, Rule};
+use super::{End, REG, Rule};
 use crate::layout::signals::SOURCE_PORT_TAG;
 use weft_netlink::uapi::*;
 
@@ -24,8 +24,8 @@ impl Rule {
         let words = family.address_len() as u32 / 4;
         let protocol = REG + 2 * words;
         self.family(family)
-            .load_address(true, family, REG)
-            .load_address(false, family, REG + words)
+            .load_address(End::Source, family, REG)
+            .load_address(End::Destination, family, REG + words)
             .load_l4proto(protocol)
             .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, protocol + 1)
             .load_dport(protocol + 2)
@@ -35,8 +35,8 @@ impl Rule {
     /// the family and the protocol.
     pub fn load_endpoints(self, family: Family) -> Self {
         let words = family.address_len() as u32 / 4;
-        self.load_address(true, family, REG)
-            .load_address(false, family, REG + words)
+        self.load_address(End::Source, family, REG)
+            .load_address(End::Destination, family, REG + words)
             .payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, REG + 2 * words)
             .load_dport(REG + 2 * words + 1)
     }

@@ -9,13 +9,14 @@ macro_rules! signals {
 }
 
 signals! {
-    /// Packet mark of relayed packets, which survives decapsulation and encapsulation. It shares no
-    /// bit with the routing marks of kube-proxy, Calico, Cilium, Tailscale or the AWS VPC CNI plugin.
+    /// Packet mark of the packets that a node forwards from tunnel to tunnel, on a detour or for a
+    /// LoadBalancer IP. It survives decapsulation and encapsulation. It shares no bit with the routing
+    /// marks of kube-proxy, Calico, Cilium, Tailscale or the AWS VPC CNI plugin.
     RELAY_MARK: u32 = 0x68;
     /// Replaces [`RELAY_MARK`] on a packet for a LoadBalancer IP whose sender cannot reach the chosen
     /// node directly. This node then treats the packet as if it came from the client. It uses a subset
     /// of that mark's bits, which other software leaves free.
-    RELAYED_MARK: u32 = RELAY_MARK & !0x08;
+    INDIRECT_CLIENT_MARK: u32 = RELAY_MARK & !0x08;
     /// Packet mark of the packets to and from a virtual IP that another node has sent. A routing rule
     /// lets them pass reverse path checks. The mark is cleared before the packet is routed.
     FORWARDED_MARK: u32 = 0x48;

@@ -6,7 +6,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use weft_testkit::Ns;
 
 use super::*;
-use crate::expr::{REG, Rule};
+use crate::expr::{End, REG, Rule};
 use crate::layout::Stage;
 use crate::types::IPV4;
 
@@ -32,7 +32,7 @@ fn adopt(ns: &Ns, name: &'static str) -> ManagedTable {
 fn sync(table: &mut ManagedTable) {
     let element = Element { set: "denied", key: vec![192, 0, 2, 1], value: Vec::new() };
     let chains = |names: &SetNames| {
-        let source = Rule::default().load_address(true, weft_proto::Family::V4, REG);
+        let source = Rule::default().load_address(End::Source, weft_proto::Family::V4, REG);
         let rule = source.lookup(&names.get("denied"), REG, None).verdict(NF_DROP, None);
         vec![ChainSpec::at(Stage::Forward, [rule])]
     };

@@ -13,7 +13,7 @@ use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::queue::QueueExpression;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{CtDirection, End, REG, Rule};
 use weft_nftables::fib::detect_queue_expression;
 use weft_nftables::layout::signals::{
     DNS_COPY_PRIORITY, DNS_LOG_GROUP, DNS_QUEUE, DNS_RESPONSE_PRIORITY,
@@ -134,12 +134,17 @@ impl RuleBuilder<'_> {
         let from_dns_port = || Rule::default().sport(DNS_PORT);
         // A Service may have another target port, such as that of an unprivileged CoreDNS.
         let to_dns_service = || {
-            [IPPROTO_UDP, IPPROTO_TCP]
-                .map(|it| Rule::default().l4proto(it).original_dport(DNS_PORT).in_direction(true))
+            [IPPROTO_UDP, IPPROTO_TCP].map(|it| {
+                Rule::default()
+                    .l4proto(it)
+                    .original_dport(DNS_PORT)
+                    .in_direction(CtDirection::Reply)
+            })
         };
         let to_pod = || Rule::default().oif_prefix(BRIDGE).not_oif(VXLAN);
         // Only replies to a query of the pod count.
-        let forwarded = to_dns_service().into_iter().chain([from_dns_port().in_direction(true)]);
+        let forwarded =
+            to_dns_service().into_iter().chain([from_dns_port().in_direction(CtDirection::Reply)]);
         // The responses of NodeLocal DNSCache are untracked. IPVS sends the packets of pods through
         // this hook too, so the source must be checked. On other ports, this node is not trusted by
         // default, because a Service could point to a process that echoes its input.
@@ -169,7 +174,8 @@ impl RuleBuilder<'_> {
     }
 
     fn trusted_rules(&self, family: Family, selection: &ResponseSelection) -> Vec<Rule> {
-        let load_client = || Rule::default().family(family).load_address(false, family, REG);
+        let load_client =
+            || Rule::default().family(family).load_address(End::Destination, family, REG);
         let [clients, namespaces] =
             [CLIENTS, NAMESPACES].map(|names| self.names.get(of_family(names, family)));
         let mut rules = Vec::new();
@@ -193,7 +199,7 @@ impl RuleBuilder<'_> {
                 load_client()
                     .not_in(&clients, REG)
                     .set_priority(DNS_RESPONSE_PRIORITY)
-                    .load_address(false, family, REG)
+                    .load_address(End::Destination, family, REG)
                     .limit_per_key(
                         of_family(LOG_RATES, family),
                         REG,

@@ -33,7 +33,7 @@ use super::one_way_flows;
 use crate::state::Slot;
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 
 /// Chain for TCP packets between pods and this node that neither belong to a connection nor open
 /// one.
@@ -124,13 +124,15 @@ fn input() -> ChainSpec {
 /// node is deleted, the next packet from either end could recreate it as a connection that the node
 /// opened. These rules prevent that.
 pub(super) fn lost_rules() -> Vec<Rule> {
-    let deny = |(family, from_pod): (Family, bool)| {
+    let deny = |(family, end): (Family, End)| {
         Rule::default()
             .family(family)
-            .load_address(from_pod, family, REG)
+            .load_address(end, family, REG)
             .lookup(&to_node_set_name(family), REG, None)
             .verdict(NFT_GOTO, Some("refuse-stray"))
     };
-    let ends = Family::ALL.into_iter().flat_map(|family| [(family, true), (family, false)]);
+    let ends = Family::ALL
+        .into_iter()
+        .flat_map(|family| [(family, End::Source), (family, End::Destination)]);
     ends.map(deny).collect()
 }

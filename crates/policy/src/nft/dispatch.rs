@@ -1,6 +1,6 @@
 //! Rules that send a packet to the chain of its local pod.
 
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_proto::Family;
 
 use super::elements::{hairpin_set_name, map_name};
@@ -17,15 +17,21 @@ pub(super) fn dispatch_rule(slot: Slot, family: Family) -> Rule {
 
 /// Loads the local pod's address: the source for egress, the destination for ingress.
 pub(super) fn load_pod_address(rule: Rule, direction: Direction, family: Family) -> Rule {
-    rule.load_address(direction == Direction::Egress, family, REG)
+    let end = if direction == Direction::Egress { End::Source } else { End::Destination };
+    rule.load_address(end, family, REG)
+}
+
+/// Returns which end of a packet is the local pod's peer.
+pub(super) fn peer_end(direction: Direction) -> End {
+    if direction == Direction::Egress { End::Destination } else { End::Source }
 }
 
 /// Matches the packets that a restricted pod sends to itself through a Service.
 pub(super) fn match_hairpin(family: Family) -> Rule {
     Rule::default()
         .family(family)
-        .load_address(true, family, REG)
-        .load_address(false, family, REG + address_registers(family))
+        .load_address(End::Source, family, REG)
+        .load_address(End::Destination, family, REG + address_registers(family))
         .lookup(&hairpin_set_name(family), REG, None)
 }
 

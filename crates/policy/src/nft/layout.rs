@@ -22,7 +22,9 @@ use std::net::IpAddr;
 use weft_proto::Family;
 
 use super::base_chains::{LOST_CHAIN, lost_rules, update_base_chains};
-use super::dispatch::{address_registers, dispatch_rule, load_pod_address, match_hairpin};
+use super::dispatch::{
+    address_registers, dispatch_rule, load_pod_address, match_hairpin, peer_end,
+};
 use super::elements::{
     address_key, address_set, chain_name, counter_set, denied_port_set, direction_name,
     hairpin_set_name, keys, map_name, name, pair_key, pair_set, port_keys, port_range_set,
@@ -36,7 +38,7 @@ use crate::state::{
 };
 use weft_netlink::uapi::{NF_ACCEPT, NF_DROP, NFT_GOTO, NFT_JUMP, NFT_RETURN};
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::signals::DENIAL_LOG_GROUP;
 
 /// Name of the set that counts denied packets by protocol and port.
@@ -102,9 +104,9 @@ pub(crate) fn denied_set_name(direction: Direction, family: Family) -> String {
 }
 
 /// Returns the name of the set of per-source log rate limiters. An element keeps the limit of the
-/// rule that added it, so each limit needs its own set. `out` selects the set for egress denials.
-fn log_limit_set_name(family: Family, out: bool) -> String {
-    name(if out { "logged-out" } else { "logged" }, family)
+/// rule that added it, so each limit needs its own set.
+fn log_limit_set_name(family: Family, direction: Direction) -> String {
+    name(if direction == Direction::Egress { "logged-out" } else { "logged" }, family)
 }
 
 /// Returns the nftables set elements that every pod address under policy needs: one that detects
@@ -149,10 +151,8 @@ pub(crate) fn fixed_layout() -> Desired {
     };
     for family in Family::ALL {
         set(hairpin_set_name(family), pair_set(family), Elements::new());
-        for is_out in [false, true] {
-            set(log_limit_set_name(family, is_out), rate_limit_set(family), Elements::new());
-        }
         for direction in DIRECTIONS {
+            set(log_limit_set_name(family, direction), rate_limit_set(family), Elements::new());
             set(denied_set_name(direction, family), counter_set(family), Elements::new());
         }
         for slot in Slot::ALL {
@@ -212,12 +212,15 @@ pub(crate) fn fixed_layout() -> Desired {
 /// Returns the rule that logs a denied packet. The per-source limit comes before the global one, so
 /// that a flooding source cannot hide the denials of others.
 fn log_rule(family: Family, what: &str) -> Rule {
-    let out = what == direction_name(Direction::Egress);
-    let (per_second, burst) = if out { EGRESS_SOURCE_LOG_LIMIT } else { SOURCE_LOG_LIMIT };
+    let (direction, (per_second, burst)) = if what == direction_name(Direction::Egress) {
+        (Direction::Egress, EGRESS_SOURCE_LOG_LIMIT)
+    } else {
+        (Direction::Ingress, SOURCE_LOG_LIMIT)
+    };
     Rule::default()
         .family(family)
-        .load_address(true, family, REG)
-        .limit_per_key(&log_limit_set_name(family, out), REG, per_second, burst)
+        .load_address(End::Source, family, REG)
+        .limit_per_key(&log_limit_set_name(family, direction), REG, per_second, burst)
         .limit(LOGS_PER_SECOND, LOG_BURST)
         .log(&format!("{LOG_PREFIX}{what}"), DENIAL_LOG_GROUP, LOG_SNAPLEN)
 }
@@ -372,12 +375,12 @@ fn encode_rule(
             let kind = kinds(id)?;
             out = out.family(family);
             out = match kind {
-                SetKind::Resolved => out.load_address(true, family, REG).load_address(
-                    false,
+                SetKind::Resolved => out.load_address(End::Source, family, REG).load_address(
+                    End::Destination,
                     family,
                     REG + address_registers(family),
                 ),
-                _ => out.load_address(direction == Direction::Ingress, family, REG),
+                _ => out.load_address(peer_end(direction), family, REG),
             };
             out = out.lookup(&set_name(kind, family, id), REG, None);
         }
@@ -386,7 +389,7 @@ fn encode_rule(
             out = out
                 .family(family)
                 .load_l4proto(REG + words)
-                .load_address(false, family, REG)
+                .load_address(End::Destination, family, REG)
                 .load_dport(REG + words + 1)
                 .lookup(&set_name(kinds(id)?, family, id), REG, None);
         }

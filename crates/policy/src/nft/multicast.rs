@@ -5,7 +5,7 @@
 //! next hop is the receiver.
 
 use weft_nftables::chain::ChainSpec;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::Stage;
 use weft_proto::Family;
 
@@ -18,7 +18,7 @@ pub(crate) fn with_multicast_chain(mut edit: Edit, observed: &Observed, is_enabl
     let rules = Family::ALL.into_iter().flat_map(|family| {
         let copy = || Rule::default().family(family).multicast_destination(family);
         [
-            (copy().load_address(true, family, REG), Slot::Egress),
+            (copy().load_address(End::Source, family, REG), Slot::Egress),
             (copy().load_next_hop(family), Slot::Ingress),
         ]
         .map(|(rule, slot)| rule.lookup(&map_name(slot, family), REG, Some(0)))

@@ -20,7 +20,7 @@ use weft_netlink::codec::octets;
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::nat::PortSelection;
-use weft_nftables::expr::{REG, Rule};
+use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::{KUBE_MARK_MASQ, TARGET_FLAG};
 use weft_nftables::set::SetNames;
@@ -200,7 +200,7 @@ impl RuleBuilder<'_> {
             discard(Rule::default().has_priority(DROP_TARGET)),
         ];
         for family in Family::ALL {
-            let client = load_pool(family).load_address(true, family, REG + 1);
+            let client = load_pool(family).load_address(End::Source, family, REG + 1);
             let size = Rule::default().family(family).load_priority_bits(POOL_SIZE_MASK);
             rules.extend([
                 self.dnat_by(client, Set::Affinity, family),
@@ -255,8 +255,8 @@ impl RuleBuilder<'_> {
                 let endpoint = REG + 1 + address_registers(family);
                 let timeout = Duration::from_secs(seconds.into());
                 load_pool(family)
-                    .load_address(true, family, REG + 1)
-                    .load_address(false, family, endpoint)
+                    .load_address(End::Source, family, REG + 1)
+                    .load_address(End::Destination, family, endpoint)
                     .load_dport(endpoint + address_registers(family))
                     .update_map(&self.set(Set::Affinity, family), REG, endpoint, timeout)
             }
@@ -265,9 +265,9 @@ impl RuleBuilder<'_> {
                 let first = REG + 2 + address_registers(family);
                 let last = first + address_registers(family);
                 load_frontend(family)
-                    .load_address(true, family, first)
+                    .load_address(End::Source, family, first)
                     .mask(first, &octets(prefix.netmask()))
-                    .load_address(true, family, last)
+                    .load_address(End::Source, family, last)
                     .set_bits(last, &octets(prefix.hostmask()))
                     .lookup(&self.set(Set::SourceRanges, family), REG, None)
                     .verdict(NFT_RETURN, None)
@@ -281,7 +281,7 @@ impl RuleBuilder<'_> {
     }
 
     fn to_cluster_ip(self, family: Family) -> Rule {
-        let address = Rule::default().family(family).load_address(false, family, REG);
+        let address = Rule::default().family(family).load_address(End::Destination, family, REG);
         address.lookup(&self.set(Set::ClusterIps, family), REG, None)
     }
 
@@ -316,7 +316,7 @@ fn address_registers(family: Family) -> u32 {
 
 fn load_frontend(family: Family) -> Rule {
     let protocol = REG + address_registers(family);
-    let address = Rule::default().family(family).load_address(false, family, REG);
+    let address = Rule::default().family(family).load_address(End::Destination, family, REG);
     address.load_l4proto(protocol).load_dport(protocol + 1)
 }
 
