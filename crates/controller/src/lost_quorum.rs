@@ -79,7 +79,7 @@ pub(crate) fn hint(unresponsive: &[&str]) -> String {
     format!(
         "bring {} back, and allow traffic on the mesh port (MESH_PORT, UDP). weft cannot tell a \
          dead machine from one that is cut off, so it waits; {}. The remaining nodes then rebuild \
-         the quorum within a minute",
+         the quorum within a minute. If they do not, `agent recover` shows what to do",
         join_first(unresponsive.iter(), MAX_LISTED_NODES),
         removal_advice(unresponsive, true),
     )

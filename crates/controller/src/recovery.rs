@@ -203,13 +203,13 @@ pub(crate) async fn report_missed(controller: &Controller, record: &Record) {
 }
 
 /// Returns the silent members whose Nodes the next leader may never have seen, so that it would not
-/// evict them: the voters, because earlier versions take no census, and those that have joined since
+/// evict them: the voters, because earlier versions take no [census](weft_kube::departed::NodeCensus), and those that have joined since
 /// the last census.
 fn lost_members(controller: &Controller, record: &Record) -> Vec<NodeId> {
     let view = controller.mesh.view();
-    let members = controller.members();
+    let (members, counted_up_to) = (controller.members(), record.census.up_to);
     let recent = members.iter().filter(|(node, member)| {
-        (1..member.joined_at).contains(&record.census.up_to) && !view.is_external(**node)
+        counted_up_to != 0 && member.joined_at > counted_up_to && !view.is_external(**node)
     });
     let all = record.votes.voters.iter().chain(recent.map(|(node, _)| node));
     all.copied().filter(|node| !view.is_alive(*node)).collect()

@@ -27,7 +27,8 @@ pub(crate) struct VoterRecord {
 }
 
 impl VoterRecord {
-    /// Writes the current voters and the census to the cluster record, and revokes any node's claim
+    /// Writes the current voters and the census (which members never had a Node) to the cluster record,
+    /// and revokes any node's claim
     /// there to rebuild the quorum.
     pub(crate) async fn publish(&mut self, controller: &Controller) -> Result<(), KubeError> {
         let ctx = &*controller.context;
