@@ -84,6 +84,27 @@ id128! {
     /// Identifies a cluster. Generated randomly at bootstrap and never changed.
     ClusterId
 }
+
+impl ClusterId {
+    /// The last bytes of the IDs that versions after 0.3.0 generate. Unlike a field in a file or in
+    /// the ConfigMap, the ID reaches every member, and survives rollbacks and the loss of the ledger.
+    const SECOND_GENERATION: [u8; 4] = *b"wft2";
+
+    /// Returns the ID of a new cluster.
+    pub fn generate(random: [u8; 12]) -> Self {
+        let mut bytes = [0; 16];
+        bytes[..12].copy_from_slice(&random);
+        bytes[12..].copy_from_slice(&Self::SECOND_GENERATION);
+        Self(bytes)
+    }
+
+    /// Returns true if version 0.3.0 or an earlier one has created the cluster. Such a cluster keeps
+    /// the defaults that its workloads may rely on.
+    pub fn is_first_generation(&self) -> bool {
+        !self.0.ends_with(&Self::SECOND_GENERATION)
+    }
+}
+
 id128! {
     /// The Raft ID of a voter, also called its *seat*.
     ///

@@ -213,6 +213,7 @@ fn all() -> Vec<(String, String)> {
     let pod = HolderPod { namespace: "a".into(), name: "b".into(), uid: Some("c".into()) };
     golden.add("holder_pod", &HolderReply { pod: Some(pod) });
     golden.add("holder_nobody", &HolderReply { pod: None });
+    golden.add("holder_unused", &AddressUnused);
     golden.add("tunnel_key_ask", &TunnelKeyQuery { nodes: vec![NODE, OTHER] });
     let key = TunnelKey {
         identity: [0x88; 32],
@@ -387,6 +388,7 @@ fn decode_all(payload: &[u8]) {
     one::<Echo>(payload);
     one::<HolderQuery>(payload);
     one::<HolderReply>(payload);
+    one::<AddressUnused>(payload);
     one::<TunnelKeyQuery>(payload);
     one::<TunnelKeys>(payload);
     one::<TunnelPause>(payload);

@@ -63,9 +63,9 @@ impl PacketQueue {
         self.socket.as_fd()
     }
 
-    /// Reads pending notifications, and calls `each` with every IP packet. Returns the ID of the last
-    /// one.
-    pub fn read_packets(&self, mut each: impl FnMut(&[u8])) -> Option<u32> {
+    /// Reads pending notifications, and calls `each` with the ID and the bytes of every IP packet.
+    /// Returns the ID of the last one.
+    pub fn read_packets(&self, mut each: impl FnMut(u32, &[u8])) -> Option<u32> {
         let capacity = NOTIFICATION_BYTES + usize::from(self.copy_range);
         let (mut buffer, mut last) = (Vec::with_capacity(capacity), None);
         for _ in 0..MAX_READS {
@@ -75,8 +75,9 @@ impl PacketQueue {
             }
             let packets = messages(&buffer).filter(|message| message.kind != NLMSG_ERROR);
             for body in packets.filter_map(|it| it.payload.get(4..)) {
-                last = attr(body, NFQA_PACKET_HDR).and_then(be32).or(last);
-                attr(body, NFQA_PAYLOAD).into_iter().for_each(&mut each);
+                let Some(id) = attr(body, NFQA_PACKET_HDR).and_then(be32) else { continue };
+                last = Some(id);
+                each(id, attr(body, NFQA_PAYLOAD).unwrap_or_default());
             }
         }
         last
@@ -84,10 +85,19 @@ impl PacketQueue {
 
     /// Lets the packet with this ID, and all earlier ones, continue at the next base chain.
     pub fn accept_up_to(&self, id: u32) -> io::Result<()> {
+        self.send_verdict(NFQNL_MSG_VERDICT_BATCH, NF_ACCEPT, id)
+    }
+
+    /// Sends the packet with this ID through the base chain that has queued it once more.
+    pub fn repeat(&self, id: u32) -> io::Result<()> {
+        self.send_verdict(NFQNL_MSG_VERDICT, NF_REPEAT, id)
+    }
+
+    fn send_verdict(&self, kind: u8, verdict: i32, id: u32) -> io::Result<()> {
         let mut message = Writer::default();
-        message.message(nfnl_msg_type(NFNL_SUBSYS_QUEUE, NFQNL_MSG_VERDICT_BATCH), 0, 0, |w| {
+        message.message(nfnl_msg_type(NFNL_SUBSYS_QUEUE, kind), 0, 0, |w| {
             nfgen_header(w, AF_UNSPEC, self.number);
-            w.attr(NFQA_VERDICT_HDR, [NF_ACCEPT.to_be_bytes(), id.to_be_bytes()].as_flattened());
+            w.attr(NFQA_VERDICT_HDR, [verdict.to_be_bytes(), id.to_be_bytes()].as_flattened());
         });
         self.socket.send_to(message.bytes(), &SocketAddr::new(0, 0), 0).map(drop)
     }

@@ -81,6 +81,7 @@ messages! {
     62 / 1 v1::Echo, limit 4096;
     70 / 1 v1::HolderQuery, limit 64;
     71 / 1 v1::HolderReply, limit 4096;
+    72 / 1 v1::AddressUnused, limit 16;
     80 / 1 v1::TunnelKeyQuery, limit 64 << 10;
     81 / 1 v1::TunnelKeys, limit 256 << 10;
     82 / 1 v1::TunnelPause, limit 16;

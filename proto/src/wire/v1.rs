@@ -476,9 +476,14 @@ pub struct HolderQuery {
 /// Response to [`HolderQuery`]: the pod that has the queried address, if any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderReply {
-    /// `None` if no pod holds the address.
+    /// `None` if something other than a pod holds the address, such as a container or the node.
+    /// Versions up to 0.3.0 also send that instead of [`AddressUnused`].
     pub pod: Option<HolderPod>,
 }
+
+/// Response to [`HolderQuery`]: nothing holds the address, so a new pod may get it at any time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressUnused;
 
 /// A pod's identity, as passed by the container runtime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -166,7 +166,7 @@ impl Core {
     }
 
     async fn bootstrap_ledger(&self, running: &RunningEngine) {
-        let op = self.bootstrap_op(ClusterId(weft_host::machine::rng().random()));
+        let op = self.bootstrap_op(ClusterId::generate(weft_host::machine::rng().random()));
         match self.write(running, self.next_request(), op, MEMBERSHIP_CHANGE_TIMEOUT).await {
             // The previous leader had already bootstrapped the ledger.
             Ok((_, Outcome::Rejected(Rejection::AlreadyBootstrapped { .. }))) => {}

@@ -63,7 +63,7 @@ impl QueueThread {
         let mut syns = Vec::new();
         // Read the packets before the programs' handover requests, so that the connection of every
         // released packet is in conntrack.
-        let last = self.queue.read_packets(|packet| syns.extend(port_reuse::parse_syn(packet)));
+        let last = self.queue.read_packets(|_, packet| syns.extend(port_reuse::parse_syn(packet)));
         let Some(last) = last else { return Ok(()) };
         // This comes first, so that it deletes no entry that a handover creates for the same packet.
         let deleted = port_reuse::delete_stale_entries(&mut self.netfilter, &syns);

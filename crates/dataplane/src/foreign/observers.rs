@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_nftables::layout::signals::DNS_QUEUE;
+use weft_nftables::layout::signals::{DNS_QUEUE, POLICY_QUEUE};
 use weft_nftables::layout::tables::NFT_TABLE;
 use weft_nftables::read::{ParsedRule, Scope, for_each_chain, for_each_rule, list_tables};
 use weft_proto::Family;
@@ -54,7 +54,7 @@ fn parse_packet_sockets(sockets: &str) -> Vec<u32> {
 pub(crate) fn has_nfqueue_reader(own_queue: Option<u16>) -> bool {
     let is_foreign = |line: &str| {
         let number = line.split_whitespace().next().and_then(|it| it.parse().ok());
-        ![own_queue, Some(DNS_QUEUE)].contains(&number)
+        ![own_queue, Some(DNS_QUEUE), Some(POLICY_QUEUE)].contains(&number)
     };
     std::fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_queue")
         .is_ok_and(|all| all.lines().any(is_foreign))

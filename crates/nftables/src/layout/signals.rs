@@ -52,6 +52,9 @@ signals! {
     HANDOVER_QUEUE: u16 = 6784;
     /// The netfilter queue in which DNS responses wait until their addresses are allowed.
     DNS_QUEUE: u16 = 6785;
+    /// The netfilter queue in which packets that network policy is about to deny wait until the agent
+    /// knows their pods.
+    POLICY_QUEUE: u16 = 6786;
 
     /// NFLOG group of denied packets.
     DENIAL_LOG_GROUP: u16 = 6784;
@@ -87,6 +90,8 @@ signals! {
     HIDDEN_SYN_PRIORITY: u32 = 6786 << 16;
     /// The tc priority with which a stopped agent's rules show that no earlier version has replaced them.
     KNOWS_ALIASES_PRIORITY: u32 = 6787 << 16;
+    /// The tc priority of a packet that has been in [`POLICY_QUEUE`], and is not held again.
+    HELD_PRIORITY: u32 = 6788 << 16;
     /// The bit that distinguishes the service proxy's targets from other tc priorities.
     TARGET_FLAG: u32 = 1 << 31;
     /// The bits of a tc priority that can hold the number of a LoadBalancer IP's backend node.

@@ -181,7 +181,7 @@ impl DnsObserver {
                 log.read(|message| self.reader.read(attr(message.get(4..)?, NFULA_PAYLOAD)?, now));
         }
         let last_id = self.interceptor.queue.as_ref().and_then(|queue| {
-            queue.read_packets(|packet| responses.extend(self.reader.read(packet, now)))
+            queue.read_packets(|_, packet| responses.extend(self.reader.read(packet, now)))
         });
         for (client, answers) in responses {
             answers

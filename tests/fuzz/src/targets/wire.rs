@@ -98,7 +98,7 @@ pub(super) fn message(bytes: &[u8]) {
         Propose ProposeReply Donate DonateReply Echo HolderQuery HolderReply TunnelKeyQuery TunnelKeys
         Relayed DialBack DialBackReply EndpointQuery Endpoints
         TunnelPause TunnelPort SummaryQuery Summary TakeoverQuery TakeoverReply TakeoverProbe
-        DiagnoseQuery DiagnoseReply SilentKernel
+        DiagnoseQuery DiagnoseReply SilentKernel AddressUnused
     }
     if frame.kind == MulticastUpdate::KIND {
         again::<MulticastUpdate>(&frame);

@@ -97,7 +97,7 @@ pub(in crate::fastpath) fn recover(
     let results: Vec<_> = families.into_iter().map(|family| client.recover_table(family)).collect();
     let detached = detach(route, bridge);
     while let Ok(queue) = &queue
-        && let Some(id) = queue.read_packets(|_| {})
+        && let Some(id) = queue.read_packets(|_, _| {})
     {
         queue.accept_up_to(id)?;
     }
