@@ -14,6 +14,15 @@ pub enum EncryptionMode {
     Require,
 }
 
+/// Whether a NetworkPolicy's egress rules apply to connections from a pod to its own node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnNodePolicy {
+    /// They apply as to any other destination.
+    Enforce,
+    /// Only ClusterNetworkPolicies apply.
+    Allow,
+}
+
 /// How to treat a local pod whose labels are not known yet, in a direction in which a namespace or
 /// cluster policy could apply to it. If no policy could apply, its labels do not matter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -143,7 +143,8 @@ impl Wiring {
         let donor: Arc<dyn Service> = donations.clone();
         self.mesh.register(Donations::KINDS, &donor);
         self.tasks.add(donations.run());
-        remote_pod_lookup::serve(&self.mesh, &self.ipam);
+        let (ipam, dataplane) = (self.ipam.clone(), self.dataplane.clone());
+        remote_pod_lookup::LocalHolders { ipam, dataplane }.serve(&self.mesh);
         Ok(())
     }
 

@@ -54,7 +54,7 @@ pub use vars::{VARS, Var, var};
 
 use external_host::KubernetesMode;
 use reader::Reader;
-use weft_proto::settings::{EncryptionMode, Takeover, UnknownPods};
+use weft_proto::settings::{EncryptionMode, OwnNodePolicy, Takeover, UnknownPods};
 
 /// Command-line flags, keyed by variable name (`IPALLOC_RANGE` -> value). They override the
 /// environment.
@@ -137,6 +137,8 @@ pub struct Config {
     pub expect_npc: bool,
     /// How network policy treats pods whose labels are unknown.
     pub policy_unknown: UnknownPods,
+    /// Whether egress rules cover a pod's own node. `None` leaves that to the cluster's generation.
+    pub policy_own_node: Option<OwnNodePolicy>,
     /// Whether to immediately drop established connections that a policy change denies.
     pub policy_established_drop: bool,
     /// `POLICY_AUDIT`: the namespaces whose NetworkPolicies deny nothing.
@@ -511,6 +513,14 @@ fn read_config(r: &mut Reader<'_>) -> Config {
         policy_unknown: r.keyword(
             "POLICY_UNKNOWN",
             [("deny", UnknownPods::Deny), ("allow", UnknownPods::Allow)],
+        ),
+        policy_own_node: r.keyword(
+            "POLICY_OWN_NODE",
+            [
+                ("auto", None),
+                ("enforce", Some(OwnNodePolicy::Enforce)),
+                ("allow", Some(OwnNodePolicy::Allow)),
+            ],
         ),
         policy_established_drop: r.keyword("POLICY_ESTABLISHED", [("drop", true), ("keep", false)]),
         flow_history: r.keyword("FLOW_HISTORY", [("off", false), ("on", true)])

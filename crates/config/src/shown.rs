@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::value::{ApiCallers, IpallocInit, LogFormat};
-use weft_proto::settings::{EncryptionMode, Takeover, UnknownPods};
+use weft_proto::settings::{EncryptionMode, OwnNodePolicy, Takeover, UnknownPods};
 
 /// A parsed value that `agent config` can display.
 pub(super) trait Shown {
@@ -23,6 +23,7 @@ impl Shown for bool {}
 impl Shown for EncryptionMode {}
 impl Shown for Takeover {}
 impl Shown for UnknownPods {}
+impl Shown for OwnNodePolicy {}
 impl Shown for ApiCallers {}
 impl Shown for LogFormat {}
 impl Shown for super::StatusUi {}

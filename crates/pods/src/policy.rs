@@ -10,13 +10,17 @@ use weft_config::{Config, MulticastDomains};
 use weft_host::machine;
 use weft_ipam::ledger::Ledger;
 use weft_netlink::bypass::Bypass;
-use weft_policy::engine::{AdmitError, DnsConfig, EngineHandle, PolicyConfig, PolicyError};
+use weft_policy::engine::{
+    AdmitError, DnsConfig, EngineHandle, PodNetwork, PolicyConfig, PolicyError,
+};
 use weft_policy::feed::{CACHE_FILE, cached_pod_addresses};
 use weft_policy::objects::{LocalPod, PodRef};
 use weft_policy::world::{Change, Settings};
 use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
 use weft_proto::attachment::AttachmentKey;
+use weft_proto::id::ClusterId;
+use weft_proto::settings::OwnNodePolicy;
 
 /// Maximum time that a DEL waits for the policy rules in the kernel to be updated.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,11 +43,12 @@ pub fn start(
         let _ = std::fs::remove_file(config.state_dir.join(CACHE_FILE));
         return Ok(None);
     }
-    // The cluster's address families may differ from the configured ones. They are updated together
-    // with the leases.
+    // The cluster's settings may differ from the configured ones. They are updated together with the
+    // leases.
     let has_family = |family| config.ranges.iter().any(|range| Family::of_net(range) == family);
     let settings = Settings {
         unknown: config.policy_unknown,
+        own_node: own_node_policy(config, None),
         ipv4: has_family(Family::V4),
         ipv6: has_family(Family::V6),
     };
@@ -67,6 +72,20 @@ pub fn start(
     Ok(Some(engine))
 }
 
+/// Returns the settings for the policy engine that come from the ledger.
+pub(crate) fn pod_network(config: &Config, ledger: &Ledger) -> PodNetwork {
+    let cidrs = if ledger.ranges().is_empty() { &config.ranges } else { ledger.ranges() };
+    PodNetwork { cidrs: cidrs.to_vec(), own_node: own_node_policy(config, ledger.cluster()) }
+}
+
+/// Returns whether egress rules cover a pod's own node. A node that does not know its cluster yet
+/// terminates no connection that may be allowed.
+fn own_node_policy(config: &Config, cluster: Option<ClusterId>) -> OwnNodePolicy {
+    let is_exempt = cluster.is_none_or(|cluster| cluster.is_first_generation());
+    let default = if is_exempt { OwnNodePolicy::Allow } else { OwnNodePolicy::Enforce };
+    config.policy_own_node.unwrap_or(default)
+}
+
 /// Marks the addresses of this node's pods from before a reboot as just freed, so that new pods get
 /// them last. A reboot clears the lease store along with the pods. Until the API server reports
 /// those pods as deleted, other nodes grant their access to any pod that has their addresses.
@@ -88,14 +107,18 @@ pub(crate) fn local_pod(lease: &LeaseInfo) -> Option<LocalPod> {
     if lease.host_ifname.is_empty() {
         return None;
     }
-    let pod = lease.pod.as_deref().and_then(|pod| pod.split_once('/'));
-    let pod = pod.filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty());
     Some(LocalPod {
         id: lease.key.to_string().into(),
         addresses: lease.addresses.clone().into(),
-        pod: pod.map(|(namespace, name)| PodRef::new(namespace, name)),
+        pod: leased_pod(lease),
         uid: lease.uid.as_deref().map(Into::into),
     })
+}
+
+/// Returns the Kubernetes pod that has a lease, if one has.
+pub(crate) fn leased_pod(lease: &LeaseInfo) -> Option<PodRef> {
+    let (namespace, name) = lease.pod.as_deref()?.split_once('/')?;
+    (!namespace.is_empty() && !name.is_empty()).then(|| PodRef::new(namespace, name))
 }
 
 /// Waits until the kernel enforces network policy for a lease.

@@ -20,7 +20,7 @@ use weft_proto::id::NodeId;
 use weft_proto::ledger::Isolation;
 
 use crate::intent;
-use crate::policy::local_pod;
+use crate::policy::{local_pod, pod_network};
 
 /// Interval at which the data plane's full desired state is republished after a start, until
 /// [`MAX_SETTLING_PERIOD`] has passed. That period, in which no kernel object is removed,
@@ -168,8 +168,7 @@ impl IntentPublisher {
             // older one.
             self.ipam.with_leases(|leases| {
                 // `grow` may have added an address family that a lease already uses.
-                let families = self.families();
-                policy.set_families(families.contains(&Family::V4), families.contains(&Family::V6));
+                policy.set_pod_network(pod_network(&self.config, &self.consensus.ledger()));
                 policy.set_local_pods(leases.values().filter_map(local_pod).collect());
             });
         }

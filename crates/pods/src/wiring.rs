@@ -22,6 +22,7 @@ use weft_mesh::MeshHandle;
 use weft_mesh::net::PeerNet;
 use weft_policy::engine::EngineHandle;
 use weft_policy::feed::Feed;
+use weft_policy::lookup_limiter::LookupKind;
 use weft_proto::attachment::AttachmentKey;
 
 use crate::attachments::{Attachments, PodResolver};
@@ -33,6 +34,7 @@ use crate::own_address::OwnAddress;
 use crate::policy_feed::NetworkPolicy;
 use crate::publisher::IntentPublisher;
 use crate::remote_pod_lookup;
+use crate::remote_pod_lookup::LocalHolders;
 use crate::sweep::Sweeper;
 use crate::weave_ipam::WeaveIpam;
 
@@ -168,12 +170,11 @@ impl Pods {
             feed: inputs.feed,
         });
         if let (Some(engine), Some((kube, events))) = (policy.clone(), inputs.kubernetes.clone()) {
-            tasks.add(remote_pod_lookup::run(
-                engine,
-                mesh.clone(),
-                consensus.clone(),
-                ipam.clone(),
-            ));
+            for kind in [LookupKind::Source, LookupKind::Other] {
+                let local = LocalHolders { ipam: ipam.clone(), dataplane: dataplane.clone() };
+                let (mesh, consensus) = (mesh.clone(), consensus.clone());
+                tasks.add(remote_pod_lookup::run(kind, engine.clone(), mesh, consensus, local));
+            }
             tasks.add(network_policy.clone().run(kube));
             tasks.add(network_policy.clone().write_cache());
             tasks.add(network_policy.clone().publish_problems(events));

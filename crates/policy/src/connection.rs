@@ -7,7 +7,6 @@ use weft_netlink::conntrack::uapi::{
     TCP_CONNTRACK_CLOSE_WAIT, TCP_CONNTRACK_ESTABLISHED, TCP_CONNTRACK_FIN_WAIT,
 };
 use weft_netlink::conntrack::{Entry, EntryKey, Tuple};
-use weft_netlink::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
 
 use crate::state::Protocol;
 use crate::verdict::Flow;
@@ -46,12 +45,7 @@ impl Connection {
 
 impl From<&Entry> for Connection {
     fn from(entry: &Entry) -> Self {
-        let protocol = match entry.reply.protocol {
-            IPPROTO_TCP => Some(Protocol::Tcp),
-            IPPROTO_UDP => Some(Protocol::Udp),
-            IPPROTO_SCTP => Some(Protocol::Sctp),
-            _ => None,
-        };
+        let protocol = Protocol::from_number(entry.reply.protocol);
         Self {
             from: entry.original.source.ip(),
             // Replies come from the destination after DNAT.

@@ -7,35 +7,62 @@ use std::time::{Duration, Instant};
 
 use weft_host::rate_limit::TokenBucket;
 
-/// Maximum number of concurrent lookups that ask another node which pod has an address, so that a
-/// pod that scans addresses cannot cause a flood.
-const MAX_PENDING_LOOKUPS: usize = 16;
-/// Number of nodes that may be dialed in one burst to ask which pod has an address: a pod must not
-/// cause a handshake for every denied packet. These connections do not count toward `CONN_LIMIT`,
-/// because they yield to other connections.
-const DIAL_BURST: u32 = 20;
-/// Sustained rate limit for dialing nodes to ask which pod has an address: one dial per interval.
-const DIAL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_TRACKED_ADDRESSES: usize = 1024;
-/// Delay before an address whose pod was found is looked up again. The response is only useful once
-/// the API server has reported that pod.
-const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Delay before an address is looked up again if no pod has it, or if there was no response.
-const NOT_FOUND_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Why an address is looked up. Each kind has its own limits, so a scan delays no other pod's first
+/// connection to this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LookupKind {
+    /// The address has sent a packet. A pod cannot forge its source, so it causes one such lookup.
+    Source,
+    /// The address is a destination, of which a pod can try any number, or is checked again.
+    Other,
+}
+
+#[derive(Debug)]
+struct Limits {
+    max_pending: usize,
+    /// The burst and the interval with which nodes may be dialed. These connections do not count
+    /// toward `CONN_LIMIT`, because they yield to other connections.
+    dials: (u32, Duration),
+    /// Delay before an address is looked up again if it was unused, or if there was no response.
+    not_found_retry_delay: Duration,
+}
+
+/// Delay before an address whose holder was found is looked up again. The response is only useful
+/// once the API server has reported that pod.
+const FOUND_RETRY_DELAY: Duration = Duration::from_millis(50);
+const SOURCE_LIMITS: Limits = Limits {
+    max_pending: 64,
+    dials: (200, Duration::from_millis(10)),
+    not_found_retry_delay: Duration::from_millis(250),
+};
+const OTHER_LIMITS: Limits = Limits {
+    max_pending: 16,
+    dials: (20, Duration::from_millis(250)),
+    not_found_retry_delay: Duration::from_secs(5),
+};
 
 /// Tracks pending and recently completed lookups, which ask another node which of its pods has an
 /// address.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LookupLimiter {
+    limits: Limits,
     /// When each address may be looked up again. `None` while its lookup is pending.
     retry_at: HashMap<IpAddr, Option<Instant>>,
     dials: TokenBucket,
 }
 
 impl LookupLimiter {
+    /// Creates the limiter for one kind of lookup.
+    pub fn new(kind: LookupKind) -> Self {
+        let limits = if kind == LookupKind::Source { SOURCE_LIMITS } else { OTHER_LIMITS };
+        Self { limits, retry_at: HashMap::new(), dials: TokenBucket::default() }
+    }
+
     /// Returns true if another concurrent lookup is allowed.
     pub fn has_capacity(&self) -> bool {
-        self.retry_at.values().filter(|next| next.is_none()).count() < MAX_PENDING_LOOKUPS
+        self.retry_at.values().filter(|next| next.is_none()).count() < self.limits.max_pending
     }
 
     /// Returns true if `address` may be looked up now, and marks the lookup as pending. `connected`
@@ -51,7 +78,8 @@ impl LookupLimiter {
         if !self.has_capacity() || self.retry_at.len() >= MAX_TRACKED_ADDRESSES {
             return false;
         }
-        if !connected && self.dials.take(DIAL_INTERVAL, DIAL_BURST, now).is_err() {
+        let (burst, interval) = self.limits.dials;
+        if !connected && self.dials.take(interval, burst, now).is_err() {
             return false;
         }
         self.retry_at.insert(address, None);
@@ -59,12 +87,10 @@ impl LookupLimiter {
     }
 
     /// Records that the query for which pod has `address` has ended, and sets when it may be
-    /// repeated. `found` is true if the response named a pod.
+    /// repeated. `found` is true if the address has a holder.
     pub fn finish(&mut self, address: IpAddr, found: bool, now: Instant) {
-        self.retry_at.insert(
-            address,
-            Some(now + if found { FOUND_RETRY_DELAY } else { NOT_FOUND_RETRY_DELAY }),
-        );
+        let delay = if found { FOUND_RETRY_DELAY } else { self.limits.not_found_retry_delay };
+        self.retry_at.insert(address, Some(now + delay));
     }
 }
 
@@ -72,13 +98,15 @@ impl LookupLimiter {
 mod tests {
     use super::*;
 
+    const NOT_FOUND_RETRY_DELAY: Duration = OTHER_LIMITS.not_found_retry_delay;
+
     fn ip(n: u32) -> IpAddr {
         IpAddr::from(n.to_be_bytes())
     }
 
     #[test]
     fn lookups_are_limited_per_address_and_in_total() {
-        let (mut limiter, now) = (LookupLimiter::default(), Instant::now());
+        let (mut limiter, now) = (LookupLimiter::new(LookupKind::Other), Instant::now());
         let try_start = |limiter: &mut LookupLimiter, n, now| limiter.try_start(ip(n), true, now);
         assert!(
             try_start(&mut limiter, 1, now)
@@ -96,7 +124,7 @@ mod tests {
         );
         // A pod scans all addresses, and some owners do not respond.
         let started: Vec<u32> = (2..5000).filter(|n| try_start(&mut limiter, *n, now)).collect();
-        assert!(started.len() == MAX_PENDING_LOOKUPS - 1 && !limiter.has_capacity());
+        assert!(started.len() == OTHER_LIMITS.max_pending - 1 && !limiter.has_capacity());
         for n in 5000..10_000 {
             limiter.finish(ip(started[0]), false, now);
             if try_start(&mut limiter, n, now) {
@@ -109,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_pod_that_scans_all_nodes_causes_few_dials() {
-        let (mut limiter, start) = (LookupLimiter::default(), Instant::now());
+        let (mut limiter, start) = (LookupLimiter::new(LookupKind::Other), Instant::now());
         let mut dialed = 0;
         // This many denied packets can be logged during the lifetime of one connection.
         for n in 0..1000 {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::nft::layout::{LOG_PREFIX, STRAY};
+use super::nft::layout::{EXEMPT, LOG_PREFIX, STRAY};
 use crate::state::Direction;
 use weft_host::rate_limit::TokenBucket;
 use weft_netlink::codec::{attr, be16, ip, text};
@@ -16,6 +16,8 @@ pub enum Cause {
     Policy(Direction),
     /// It is a TCP packet that neither opens a connection nor belongs to a known one.
     Stray,
+    /// It has passed, because it goes to the pod's own node and `POLICY_OWN_NODE` allows that.
+    Exempt,
     /// No rule of the node firewall allows it. In audit mode, it has passed.
     NodeFirewall { is_audit: bool },
 }
@@ -38,7 +40,7 @@ impl DeniedPacket {
         match self.cause {
             Cause::Policy(Direction::Ingress) => Some(self.from),
             Cause::Policy(Direction::Egress) => Some(self.to),
-            Cause::Stray | Cause::NodeFirewall { .. } => None,
+            Cause::Stray | Cause::Exempt | Cause::NodeFirewall { .. } => None,
         }
     }
 }
@@ -63,6 +65,7 @@ fn parse_cause(prefix: &str) -> Option<Cause> {
         "in" => Some(Cause::Policy(Direction::Ingress)),
         "out" => Some(Cause::Policy(Direction::Egress)),
         STRAY => Some(Cause::Stray),
+        EXEMPT => Some(Cause::Exempt),
         _ => None,
     }
 }

@@ -6,10 +6,10 @@
 //! allow the connection. An address that has no chain for a direction is unrestricted in that
 //! direction.
 //!
-//! NetworkPolicy does not apply between a pod and itself, or between a pod and its node, but
-//! ClusterNetworkPolicy does. An address has separate chains for these connections
-//! ([`Slot::ClusterEgress`], [`Slot::ClusterIngress`]). Traffic from a node to its own pods is
-//! always allowed.
+//! NetworkPolicy does not apply between a pod and itself, but ClusterNetworkPolicy does. An address
+//! has separate chains for these connections ([`Slot::ClusterEgress`], [`Slot::ClusterIngress`]).
+//! Connections from a pod to its own node pass [one of its egress chains](Slot::to_own_node).
+//! Traffic from a node to its own pods is always allowed.
 //!
 //! Chains are immutable and named by a hash of their content. When the rules of a pod change, one
 //! element of the verdict map is updated to point to another chain.
@@ -19,6 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use weft_proto::settings::OwnNodePolicy;
 
 /// Number of port ranges from which a set replaces one nftables rule per range.
 pub(crate) const PORT_SET_THRESHOLD: usize = 8;
@@ -91,6 +92,11 @@ impl Protocol {
         }
     }
 
+    /// Returns the protocol with this IP protocol number.
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| *protocol as u8 == number)
+    }
+
     /// Returns the API spelling.
     pub fn name(self) -> &'static str {
         match self {
@@ -118,6 +124,9 @@ pub enum Peers {
     Any,
     /// Members of a set of any kind but [`SetKind::Ports`].
     Set(SetId),
+    /// Addresses in the pod CIDR that are not in this set of all known addresses. Only rules with
+    /// [`Action::Deny`] have this.
+    Unknown(SetId),
 }
 
 /// The destination ports that a compiled rule matches.
@@ -177,8 +186,7 @@ pub enum Slot {
     /// Hairpin connections from the pod itself through a Service. Only ClusterNetworkPolicies
     /// apply.
     ClusterIngress,
-    /// Hairpin connections to the pod itself through a Service, and connections to its node. Only
-    /// ClusterNetworkPolicies apply.
+    /// Hairpin connections to the pod itself through a Service. Only ClusterNetworkPolicies apply.
     ClusterEgress,
 }
 
@@ -186,6 +194,14 @@ impl Slot {
     /// All classes of connections for which a pod address can have a chain.
     pub const ALL: [Self; 4] =
         [Self::Ingress, Self::Egress, Self::ClusterIngress, Self::ClusterEgress];
+
+    /// Returns the class of the connections from a pod to its own node.
+    pub fn to_own_node(policy: OwnNodePolicy) -> Self {
+        match policy {
+            OwnNodePolicy::Enforce => Self::Egress,
+            OwnNodePolicy::Allow => Self::ClusterEgress,
+        }
+    }
 
     /// Returns the direction of this class of connections.
     pub fn direction(self) -> Direction {
@@ -288,5 +304,15 @@ impl Delta {
     /// Returns true if this delta leaves the policy state unchanged.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Returns true if this delta changes nothing but the elements of existing sets.
+    pub(crate) fn changes_only_elements(&self) -> bool {
+        let Self { new_sets, add: _, remove: _, new_chains, subjects, old_chains, old_sets } = self;
+        new_sets.is_empty()
+            && new_chains.is_empty()
+            && subjects.is_empty()
+            && old_chains.is_empty()
+            && old_sets.is_empty()
     }
 }

@@ -1,7 +1,9 @@
 //! Evaluates a connection against a [`PolicyState`] in userspace. The nftables rules implement the
-//! same semantics.
+//! same semantics, except that they also deny new connections of [unknown peers](Peers::Unknown).
 
 use std::net::IpAddr;
+
+use weft_proto::settings::OwnNodePolicy;
 
 use crate::state::{
     Action, Chain, ChainId, Element, Peers, PolicyState, Ports, Protocol, SetId, SetKind, Slot,
@@ -85,18 +87,24 @@ impl PolicyState {
     }
 
     /// Evaluates a new connection from a pod to an address of this node. Only egress applies.
-    pub fn verdict_to_node(&self, from: IpAddr, to: IpAddr, flow: Flow) -> DirectionVerdict {
-        self.verdict_to_node_with_names(from, to, flow, &|_| false)
+    pub fn verdict_to_node(
+        &self,
+        policy: OwnNodePolicy,
+        [from, to]: [IpAddr; 2],
+        flow: Flow,
+    ) -> DirectionVerdict {
+        self.verdict_to_node_with_names(policy, [from, to], flow, &|_| false)
     }
 
     pub(crate) fn verdict_to_node_with_names(
         &self,
-        from: IpAddr,
-        to: IpAddr,
+        policy: OwnNodePolicy,
+        [from, to]: [IpAddr; 2],
         flow: Flow,
         is_resolved: IsResolved<'_>,
     ) -> DirectionVerdict {
-        self.direction_verdict(self.chain(from, Slot::ClusterEgress), to, to, flow, is_resolved)
+        let chain = self.chain(from, Slot::to_own_node(policy));
+        self.direction_verdict(chain, to, to, flow, is_resolved)
     }
 
     fn chain(&self, own: IpAddr, slot: Slot) -> Option<&ChainId> {
@@ -141,7 +149,13 @@ impl PolicyState {
     }
 
     fn peers_match(&self, peers: &Peers, peer: IpAddr, is_resolved: IsResolved<'_>) -> bool {
-        let Peers::Set(id) = peers else { return true };
+        let id = match peers {
+            Peers::Any => return true,
+            Peers::Set(id) => id,
+            // An open connection is terminated only on evidence. Its peer may be a container that
+            // this node has not had to look up yet.
+            Peers::Unknown(_) => return false,
+        };
         let Some((kind, elements)) = self.sets.get(id) else { return false };
         if *kind == SetKind::Resolved {
             return is_resolved(id);

@@ -18,7 +18,7 @@ pub(crate) enum Peer {
     Pod(IdentityId),
     /// An address in a pod CIDR whose pod is not known.
     UnknownPod,
-    /// The pod's own node, to which NetworkPolicy does not apply.
+    /// The pod's own node, to which ingress rules do not apply.
     OwnNode(IpAddr),
     Node(IpAddr),
     External(IpAddr),

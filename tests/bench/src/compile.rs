@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use weft_policy::objects::{LocalPod, NetworkPolicy, Pod, PodRef};
 use weft_policy::state::PolicyState;
 use weft_policy::world::{Change, Settings, World};
-use weft_proto::settings::UnknownPods;
+use weft_proto::settings::{OwnNodePolicy, UnknownPods};
 use weft_tests::stats::percentile;
 
 const NAMESPACES: usize = 100;
@@ -39,7 +39,12 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
 
 /// Measures the memory per pod of a `World` that receives pods one at a time, as from a watch.
 fn memory_per_pod(pods: usize) -> Result<usize> {
-    let mut world = World::new(Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: false });
+    let mut world = World::new(Settings {
+        unknown: UnknownPods::Deny,
+        own_node: OwnNodePolicy::Enforce,
+        ipv4: true,
+        ipv6: false,
+    });
     let empty = rss_bytes()?;
     for n in 0..NAMESPACES {
         world.apply(Change::Namespace(serde_json::from_value(namespace(n, 0))?));
@@ -126,7 +131,12 @@ fn build(pods: &[Pod], policies: Vec<NetworkPolicy>) -> Result<World> {
     }
     changes.extend(pods.iter().cloned().map(|pod| Change::Pod(pod.into())));
     changes.extend(policies.into_iter().map(Box::new).map(Change::Policy));
-    let mut world = World::new(Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: false });
+    let mut world = World::new(Settings {
+        unknown: UnknownPods::Deny,
+        own_node: OwnNodePolicy::Enforce,
+        ipv4: true,
+        ipv6: false,
+    });
     let start = Instant::now();
     world.apply_all(changes);
     println!("full build                    {}", format_ms(start.elapsed()));

@@ -58,8 +58,7 @@ pub fn allowed_in(objects: &Objects, connection: Connection<'_>, direction: Dire
         Direction::Egress => (connection.from, connection.to),
     };
     let Some(pod) = pod_at(objects, subject) else { return true };
-    let own_node = is_own_node(objects, pod, other);
-    if own_node && direction == Direction::Ingress {
+    if is_own_node(objects, pod, other) && direction == Direction::Ingress {
         return true;
     }
     if let Some(verdict) = cluster_naive::tier_verdict(objects, connection, direction, pod, "Admin")
@@ -87,8 +86,8 @@ pub fn allowed_in(objects: &Objects, connection: Connection<'_>, direction: Dire
         }
     }
     if isolated {
-        // NetworkPolicy never isolates a pod from itself or from its own node.
-        return own_node || subject == other;
+        // NetworkPolicy never isolates a pod from itself.
+        return subject == other;
     }
     cluster_naive::tier_verdict(objects, connection, direction, pod, "Baseline").unwrap_or(true)
 }

@@ -17,7 +17,7 @@ use weft_policy::state::{
 };
 use weft_policy::verdict::Flow;
 use weft_policy::world::{Change, Settings, World};
-use weft_proto::settings::UnknownPods;
+use weft_proto::settings::{OwnNodePolicy, UnknownPods};
 use weft_tests::env;
 use weft_tests::policy::naive::{self, Connection};
 use weft_tests::policy::{Generator, Objects, PORTS, PROTOCOLS, Plan, Step, cases, key};
@@ -28,7 +28,12 @@ use weft_tests::seeded_rng::SeededRng;
 const WORLDS_PER_HISTORY: usize = 6;
 
 fn settings() -> Settings {
-    Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: true }
+    Settings {
+        unknown: UnknownPods::Deny,
+        own_node: OwnNodePolicy::Enforce,
+        ipv4: true,
+        ipv6: true,
+    }
 }
 
 fn put(object: &Value) -> Change {
@@ -146,7 +151,7 @@ fn check_invariants(state: &PolicyState) {
     for (id, Chain { admin, main, .. }) in &state.chains {
         assert!(name_ok(&id.0), "{id:?}");
         for rule in admin.iter().chain(main) {
-            if let Peers::Set(id) = &rule.peers {
+            if let Peers::Set(id) | Peers::Unknown(id) = &rule.peers {
                 assert_ne!(state.sets[id].0, SetKind::Ports);
                 sets.insert(id.clone());
             }
@@ -270,7 +275,7 @@ impl Cluster {
             node.addresses.contains(&other).then(|| &self.nodes[name])
         };
         if let Some(world) = own(from, to) {
-            return world.state().verdict_to_node(from, to, flow).allowed();
+            return world.state().verdict_to_node(settings().own_node, [from, to], flow).allowed();
         }
         if own(to, from).is_some() {
             return true;

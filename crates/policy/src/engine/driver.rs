@@ -5,6 +5,7 @@
 //! fails, or if other software modifies the table, it runs a full reconciliation.
 
 mod inbox;
+mod packets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,19 +15,21 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use weft_proto::api::{PolicyPod, PolicyTable};
 
+use super::exempt_connections::ExemptConnections;
+use super::held_packets::HeldPackets;
 use super::shared::{Command, Shared};
 use super::{PolicyConfig, PolicyError};
 use crate::conntrack::{self, ScanRequest};
 use crate::dns::DnsObserver;
 use crate::engine::drop_counters::DropCounters;
-use crate::nflog::{self, DeniedPacket};
-use crate::nft::elements::{key_address, resolved_set_id};
+use crate::nft::configured::TableSettings;
+use crate::nft::elements::resolved_set_id;
 use crate::nft::layout::{Families, layout};
 use crate::nft::model::{Edit, Observed, diff};
 use crate::nft::multicast::with_multicast_chain;
-use crate::nft::one_way_flows::keep_one_way_flows;
 use crate::nft::retained::RetainedRules;
 use crate::nft::track::Tracker;
 use crate::nft::{TABLE, kernel};
@@ -47,6 +50,9 @@ const GENERATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between full reconciliations of the policy table if the nftables generation ID has
 /// changed. They catch changes that no event reported. Otherwise the interval is twice as long.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(300);
+/// Interval at which the addresses that only their nodes have reported are looked up again. Three
+/// intervals are the time for which a node keeps a released address unused by default.
+const REPORTED_ADDRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before a failed update is retried.
 const RECONCILE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -61,10 +67,19 @@ pub(super) enum Stage {
     Synced(Tracker),
 }
 
+/// What a transaction does to the flows and verdicts that the fast path has learned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FastPath {
+    Keep,
+    Invalidate,
+}
+
 /// The netlink sockets, and the pipe that wakes this thread.
 pub(super) struct Sockets {
     pub(crate) wakeup: UnixStream,
     pub(crate) nft: NetlinkSocket,
+    /// Writes the changes that leave the fast path's flows valid. It is opened on first use.
+    pub(crate) unreported: Option<NetlinkSocket>,
     pub(crate) events: Events,
     pub(crate) log: Option<NflogReader>,
     pub(crate) log_error: Option<String>,
@@ -91,6 +106,7 @@ pub(super) struct TableState {
     /// address that a local pod has had during this run. A pod that predates the node's membership
     /// in this cluster may use another family.
     pub(crate) families: Families,
+    pub(crate) pod_cidrs: Vec<IpNet>,
     pub(crate) stage: Stage,
     /// The last known content of the table. Used until the initial sync is complete.
     pub(crate) observed: Observed,
@@ -112,6 +128,7 @@ pub(super) struct ConntrackScanner {
 #[derive(Default)]
 pub(super) struct Diagnostics {
     pub(crate) drop_counters: DropCounters,
+    pub(crate) exempt_connections: ExemptConnections,
     pub(crate) error: Option<PolicyError>,
     /// These two suppress repeated log lines about failures and repairs.
     pub(crate) error_log: LogDedup,
@@ -125,6 +142,7 @@ pub(super) struct Diagnostics {
 pub(super) struct Schedule {
     pub(crate) reconcile_at: Instant,
     pub(crate) generation_check_at: Instant,
+    pub(crate) look_up_reported_at: Instant,
     pub(crate) reconciled_at: Instant,
     pub(crate) report_at: Option<Instant>,
 }
@@ -139,6 +157,7 @@ pub(super) struct Driver {
     pub(crate) rules: TableState,
     pub(crate) conntrack: ConntrackScanner,
     pub(crate) dns: DnsObserver,
+    pub(crate) held: HeldPackets,
     pub(crate) diagnostics: Diagnostics,
     pub(crate) schedule: Schedule,
 }
@@ -165,10 +184,11 @@ impl Driver {
         let now = Instant::now();
         let mut driver = Self {
             dns: DnsObserver::new(config.dns.clone()),
+            held: HeldPackets::open(&mut nft),
             shared,
             stop: false,
             bypass: bypass.clone(),
-            sockets: Sockets { wakeup, nft, events, log: None, log_error: None },
+            sockets: Sockets { wakeup, nft, unreported: None, events, log: None, log_error: None },
             inputs: PolicyInputs {
                 world: World::new(config.settings),
                 report_cache: None,
@@ -180,6 +200,7 @@ impl Driver {
             },
             rules: TableState {
                 families: Families { v4: config.settings.ipv4, v6: config.settings.ipv6 },
+                pod_cidrs: Vec::new(),
                 stage: Stage::Waiting,
                 observed,
                 table: PolicyTable::default(),
@@ -191,6 +212,7 @@ impl Driver {
             schedule: Schedule {
                 reconcile_at: now + RECONCILE_INTERVAL,
                 generation_check_at: now + GENERATION_CHECK_INTERVAL,
+                look_up_reported_at: now + REPORTED_ADDRESS_INTERVAL,
                 reconciled_at: now,
                 report_at: Some(now),
             },
@@ -262,13 +284,17 @@ impl Driver {
     }
 
     fn run_once(&mut self) -> Result<(), PolicyError> {
-        let [wakeup, events, log, dns, dns_table] = self.wait()?;
+        let [wakeup, events, log, held, dns, dns_table] = self.wait()?;
         if dns {
             self.dns.read_responses(&mut self.inputs.world.resolved);
         }
         if wakeup {
             self.process_inbox();
         }
+        if held {
+            self.held.read(&self.inputs.world, &self.shared.lookups);
+        }
+        self.held.release(&self.inputs.world, &self.shared.lookups);
         let now = Instant::now();
         if dns_table || self.dns.repair_at().is_some_and(|at| now >= at) {
             self.dns.repair_table();
@@ -283,9 +309,12 @@ impl Driver {
         if log {
             self.log_drops(now);
         }
+        if now >= self.schedule.look_up_reported_at {
+            self.schedule.look_up_reported_at = now + REPORTED_ADDRESS_INTERVAL;
+            self.recheck_reported_addresses();
+        }
         if now >= self.schedule.generation_check_at {
             self.schedule.generation_check_at = now + GENERATION_CHECK_INTERVAL;
-            self.shared.lookup_queue.add(self.inputs.world.node_reported_addresses());
             if self.sockets.log.is_none() {
                 self.open_log();
             }
@@ -309,14 +338,16 @@ impl Driver {
     /// Reads the nftables notifications. Returns true if another program may have changed the table.
     fn read_notifications(&mut self) -> bool {
         let [responses, grants] = self.dns.netlink_ports();
-        let own_ports = [self.sockets.nft.port(), responses, grants];
+        let unreported = self.sockets.unreported.as_ref().map_or(0, NetlinkSocket::port);
+        let own_ports = [self.sockets.nft.port(), unreported, responses, grants];
         self.sockets.events.drain(&own_ports, |_, payload| is_for_table(payload, TABLE))
     }
 
     /// Waits for input or a timer. Returns which of these are ready: the inbox, the notifications, the
-    /// denied packets, the DNS responses, and the notifications for the DNS table.
-    fn wait(&self) -> Result<[bool; 5], PolicyError> {
-        let timers = [self.schedule.report_at, self.dns.repair_at()].into_iter().flatten();
+    /// denied packets, the held packets, the DNS responses, and the notifications for the DNS table.
+    fn wait(&self) -> Result<[bool; 6], PolicyError> {
+        let timers = [self.schedule.report_at, self.dns.repair_at(), self.held.due_at()];
+        let timers = timers.into_iter().flatten();
         let due = timers
             .fold(self.schedule.reconcile_at.min(self.schedule.generation_check_at), Instant::min);
         let [dns_queue, dns_log, dns_table] = self.dns.fds();
@@ -324,16 +355,17 @@ impl Driver {
             Some(self.sockets.wakeup.as_fd()),
             Some(self.sockets.events.fd()),
             self.sockets.log.as_ref().map(NflogReader::fd),
+            self.held.fd(),
             dns_queue,
             dns_log,
             dns_table,
         ];
-        let [wakeup, events, log, dns_queue, dns_log, dns_table] =
+        let [wakeup, events, log, held, dns_queue, dns_log, dns_table] =
             thread::poll_readable(sources, due).map_err(|e| PolicyError::Netlink {
                 what: "wait for events".to_owned(),
                 why: e.to_string(),
             })?;
-        Ok([wakeup, events, log, dns_queue || dns_log, dns_table])
+        Ok([wakeup, events, log, held, dns_queue || dns_log, dns_table])
     }
 
     /// Clears the error state after the table has been brought in sync.
@@ -352,7 +384,7 @@ impl Driver {
         let Stage::Retaining(retained) = &self.rules.stage else { return Ok(()) };
         let edit = self.retained_edit(retained, &self.rules.observed);
         let edit = self.with_configured_chains(edit, &self.rules.observed);
-        self.write(&edit)?;
+        self.write(&edit, FastPath::Invalidate)?;
         self.rules.observed.apply(&edit);
         self.rules.converged = true;
         Ok(())
@@ -360,9 +392,13 @@ impl Driver {
 
     /// Adds the chains to `edit` that depend on the configuration instead of the policy.
     fn with_configured_chains(&self, mut edit: Edit, observed: &Observed) -> Edit {
-        if !self.config.drop_established {
-            keep_one_way_flows(&mut edit, observed);
-        }
+        let settings = TableSettings {
+            pod_cidrs: &self.rules.pod_cidrs,
+            own_node: self.inputs.world.settings.own_node,
+            keeps_established: !self.config.drop_established,
+            queue: self.held.expression(),
+        };
+        settings.complete(&mut edit, observed);
         with_multicast_chain(edit, observed, self.config.has_multicast)
     }
 
@@ -376,21 +412,27 @@ impl Driver {
     }
 
     /// Applies `edit` in one transaction. Falls back to a full reconciliation if that fails.
-    fn write(&mut self, edit: &Edit) -> Result<(), PolicyError> {
+    fn write(&mut self, edit: &Edit, fast_path: FastPath) -> Result<(), PolicyError> {
         if edit.is_empty() {
             return Ok(());
         }
-        if let Err(error) = self.transact(edit) {
+        if let Err(error) = self.transact(edit, fast_path) {
             tracing::debug!(%error, "incremental update failed; reconciling the policy table");
             return self.reconcile_full();
         }
         Ok(())
     }
 
-    fn transact(&mut self, edit: &Edit) -> Result<(), NetlinkError> {
+    fn transact(&mut self, edit: &Edit, fast_path: FastPath) -> Result<(), NetlinkError> {
         let started_at = Instant::now();
-        kernel::write(&mut self.sockets.nft, edit)?;
-        self.bypass.invalidate();
+        if fast_path == FastPath::Keep {
+            let socket = self.sockets.unreported.take();
+            let socket = socket.map_or_else(NetlinkSocket::open_unreported, Ok)?;
+            kernel::write(self.sockets.unreported.insert(socket), edit)?;
+        } else {
+            kernel::write(&mut self.sockets.nft, edit)?;
+            self.bypass.invalidate();
+        }
         let elapsed_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.rules.table.transactions += 1;
         self.rules.table.last_us = elapsed_us;
@@ -421,7 +463,8 @@ impl Driver {
             let edit = self.with_configured_chains(edit, &observed);
             let unchanged = edit.is_empty();
             let retaining = matches!(self.rules.stage, Stage::Retaining(_));
-            let result = if unchanged { Ok(()) } else { self.transact(&edit) };
+            let result =
+                if unchanged { Ok(()) } else { self.transact(&edit, FastPath::Invalidate) };
             match result {
                 Ok(()) => {
                     if retaining {
@@ -478,29 +521,6 @@ impl Driver {
 
     fn read(&mut self) -> Result<Observed, PolicyError> {
         kernel::read(&mut self.sockets.nft).map_err(|e| nftables_error("read the table", &e))
-    }
-
-    /// Queues lookups for addresses that are in the nftables sets of the agent's previous run, but
-    /// that the API server has not reported. This lets their nodes identify the pods before the
-    /// conntrack scan terminates denied connections.
-    fn look_up_unknown_addresses(&self) {
-        let sets = self.rules.observed.sets.values().filter(|set| !set.shape.is_interval());
-        let known: BTreeSet<IpAddr> =
-            sets.flat_map(|set| set.elements.keys().filter_map(key_address)).collect();
-        self.shared.lookup_queue.add(known.into_iter().filter(|ip| self.is_unknown_address(*ip)));
-    }
-
-    fn is_unknown_address(&self, ip: IpAddr) -> bool {
-        self.inputs.world.pod_at(ip).is_none() && self.inputs.world.node_at(ip).is_none()
-    }
-
-    fn log_drops(&mut self, now: Instant) {
-        let drops = self.sockets.log.as_mut().map(|it| it.read(nflog::decode)).unwrap_or_default();
-        let peers = drops.iter().filter_map(DeniedPacket::peer);
-        self.shared.lookup_queue.add(peers.filter(|ip| self.is_unknown_address(*ip)));
-        for drop in drops {
-            self.diagnostics.drop_counters.log(&self.inputs.world, drop, now);
-        }
     }
 }
 

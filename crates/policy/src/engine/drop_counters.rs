@@ -154,7 +154,7 @@ fn format_denial(world: &World, drop: &DeniedPacket) -> String {
             denial_reason(world, drop, direction),
         ),
         Cause::Stray => ("stray", "TCP packet of an unknown connection".to_owned()),
-        Cause::NodeFirewall { .. } => ("node", "the node firewall".to_owned()),
+        Cause::Exempt | Cause::NodeFirewall { .. } => ("node", "the node firewall".to_owned()),
     };
     format!("{protocol} from {from} to {to} denied by policy ({direction}): {reason}")
 }
@@ -189,17 +189,17 @@ fn denial_reason(world: &World, drop: &DeniedPacket, direction: Direction) -> St
     if drop.to.is_multicast() && direction == Direction::Ingress {
         return "the policy of a member of this group; `agent trace` names it".to_owned();
     }
-    let protocol = match drop.protocol {
-        6 => Protocol::Tcp,
-        17 => Protocol::Udp,
-        132 => Protocol::Sctp,
-        _ => return "no rule allows this protocol".to_owned(),
+    let Some(protocol) = Protocol::from_number(drop.protocol) else {
+        return "no rule allows this protocol".to_owned();
     };
     let Some((_, port)) = drop.ports else { return "no rule allows it".to_owned() };
     let (from, to) = (Endpoint::Address(drop.from), Endpoint::Address(drop.to));
-    // This is also correct for traffic to this node: whatever a ClusterNetworkPolicy denies there,
-    // it denies everywhere, either before NetworkPolicy or where no NetworkPolicy applies.
+    // This is also correct for traffic to this node: a rule that denies it there would deny it at any
+    // other destination too.
     match world.explain(&ExplainQuery::new(from, to, protocol, port)) {
+        Ok(it) if it.allowed && drop.peer().is_some_and(|it| world.may_deny_as_unknown(it)) => {
+            "no known pod has the peer's address, and a Deny or Pass rule selects pods".to_owned()
+        }
         Ok(explanation) => summarize_explanation(&explanation, direction),
         Err(_) => "the connection can no longer be evaluated on this node".to_owned(),
     }
@@ -234,11 +234,16 @@ mod tests {
 
     use super::*;
     use crate::world::{Change, Settings};
-    use weft_proto::settings::UnknownPods;
+    use weft_proto::settings::{OwnNodePolicy, UnknownPods};
 
     #[test]
     fn log_line_names_pods_and_policy() {
-        let settings = Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: false };
+        let settings = Settings {
+            unknown: UnknownPods::Deny,
+            own_node: OwnNodePolicy::Enforce,
+            ipv4: true,
+            ipv6: false,
+        };
         let mut world = World::new(settings);
         let pod = |name: &str, address: &str| {
             let object = json!({

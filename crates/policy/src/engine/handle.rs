@@ -12,12 +12,12 @@ use weft_proto::api::flows::Flow;
 
 use super::driver::Driver;
 use super::ip_blocks::IpBlockPolicies;
-use super::lookup_queue::LookupQueue;
+use super::lookup_queue::LookupQueues;
 use super::report::PolicyReport;
-use super::shared::{Applied, Command, PodLookup, Shared};
+use super::shared::{Applied, Command, PodLookup, PodNetwork, Shared};
 use super::{AdmitError, PolicyConfig, PolicyError};
 use crate::explain::{ExplainError, ExplainQuery, Explanation};
-use crate::nft::layout::Families;
+use crate::lookup_limiter::LookupKind;
 use crate::objects::LocalPod;
 use crate::world::{Change, World};
 use weft_host::lock;
@@ -65,7 +65,7 @@ impl EngineHandle {
             inbox: Mutex::default(),
             published: Mutex::default(),
             applied: watch::Sender::new(Applied::default()),
-            lookup_queue: LookupQueue::default(),
+            lookups: LookupQueues::default(),
             lookup: RwLock::default(),
             waker,
         });
@@ -118,10 +118,10 @@ impl EngineHandle {
         });
     }
 
-    /// Sets the address families of the pod network. Call this before passing leases of a new
-    /// family, so that one reconciliation covers both.
-    pub fn set_families(&self, v4: bool, v6: bool) {
-        lock(&self.shared().inbox).families = Some(Families { v4, v6 });
+    /// Sets the pod network's settings. They take effect with the next [`Self::set_local_pods`], so
+    /// that one reconciliation covers a new address family and its leases.
+    pub fn set_pod_network(&self, network: PodNetwork) {
+        lock(&self.shared().inbox).pod_network = Some(network);
     }
 
     /// Replaces the list of this node's pod interfaces and their addresses (level-triggered). Those
@@ -142,10 +142,10 @@ impl EngineHandle {
     }
 
     /// Waits for addresses for which their nodes must be asked which pod has them: either a packet
-    /// from or to the address was denied, or its node identified the pod earlier and that may have
+    /// from or to the address was held or denied, or its node identified the pod earlier and that may have
     /// changed. Submit the result as [`Change::PodAddressReport`].
-    pub async fn addresses_to_look_up(&self) -> BTreeSet<IpAddr> {
-        self.shared().lookup_queue.take().await
+    pub async fn addresses_to_look_up(&self, kind: LookupKind) -> BTreeSet<IpAddr> {
+        self.shared().lookups.of(kind).take().await
     }
 
     /// Waits until everything that was submitted before this call is applied to the kernel.

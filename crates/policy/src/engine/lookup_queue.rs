@@ -9,10 +9,32 @@ use tokio::sync::Notify;
 
 use weft_host::lock;
 
+use crate::lookup_limiter::LookupKind;
+
 /// Maximum number of addresses that wait for a lookup of their pod on another node. Excess
 /// addresses are discarded, because a denied client retries. They are chosen at random, so that no
 /// address starves.
-const MAX_QUEUED_ADDRESSES: usize = 256;
+const MAX_QUEUED_ADDRESSES: usize = 1024;
+
+/// A queue for each kind of lookup.
+#[derive(Default)]
+pub(super) struct LookupQueues([LookupQueue; 2]);
+
+impl LookupQueues {
+    pub(super) fn of(&self, kind: LookupKind) -> &LookupQueue {
+        &self.0[kind as usize]
+    }
+
+    pub(super) fn extend(&self, lookups: impl Iterator<Item = (LookupKind, IpAddr)>) {
+        let (sources, others): (Vec<_>, Vec<_>) =
+            lookups.partition(|(kind, _)| *kind == LookupKind::Source);
+        for (queue, lookups) in self.0.iter().zip([sources, others]) {
+            if !lookups.is_empty() {
+                queue.add(lookups.into_iter().map(|(_, address)| address));
+            }
+        }
+    }
+}
 
 #[derive(Default)]
 pub(super) struct LookupQueue {
@@ -49,11 +71,11 @@ mod tests {
     #[test]
     fn no_address_starves_when_the_queue_overflows() {
         let (queue, mut taken) = (LookupQueue::default(), BTreeSet::new());
-        for _ in 0..1000 {
-            queue.add((0..1000_u32).map(|n| IpAddr::from(n.to_be_bytes())));
+        for _ in 0..100 {
+            queue.add((0..2000_u32).map(|n| IpAddr::from(n.to_be_bytes())));
             assert_eq!(lock(&queue.addresses).len(), MAX_QUEUED_ADDRESSES);
             taken.append(&mut lock(&queue.addresses));
         }
-        assert_eq!(taken.len(), 1000);
+        assert_eq!(taken.len(), 2000);
     }
 }

@@ -7,7 +7,9 @@
 
 mod driver;
 mod drop_counters;
+mod exempt_connections;
 mod handle;
+mod held_packets;
 mod ip_blocks;
 mod lookup_queue;
 mod publish;
@@ -20,7 +22,7 @@ pub use handle::EngineHandle;
 pub use ip_blocks::IpBlockPolicies;
 pub use recent_denials::RecentDenials;
 pub use report::{ConntrackStats, PolicyReport};
-pub use shared::PodLookup;
+pub use shared::{PodLookup, PodNetwork};
 
 use weft_nftables::disabled;
 use weft_nftables::table::TableId;
@@ -31,8 +33,7 @@ use crate::world::Settings;
 /// Configuration of the policy engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyConfig {
-    /// The address families (until [`EngineHandle::set_families`] changes them) and the treatment
-    /// of unknown pods.
+    /// The settings, some of which [`EngineHandle::set_pod_network`] replaces.
     pub settings: Settings,
     /// Whether to terminate established connections that a change denies.
     pub drop_established: bool,

@@ -94,6 +94,7 @@ impl Driver {
             established,
             logged: drop_counters.logged,
         };
+        self.diagnostics.exempt_connections.prune(&self.inputs.world);
         let mut conditions = self.conditions();
         conditions.extend(problem_note(&report.problems));
         let mut published = lock(&self.shared.published);
@@ -121,6 +122,17 @@ impl Driver {
             )
         }));
         out.extend(self.unknown_namespaces());
+        out.extend(self.diagnostics.exempt_connections.note(&self.inputs.world));
+        let has_restricted_pods = !self.inputs.world.state().subjects.is_empty();
+        out.extend(self.held.problem().filter(|_| has_restricted_pods).map(|why| {
+            Condition::new(
+                Health::Ok,
+                Reason::PolicyQueue,
+                format!("a new pod's first packet to a restricted pod may be denied: {why}"),
+                "policy is still enforced; run `modprobe -a nfnetlink_queue nft_queue`, make sure \
+                 that no other program uses that queue, and restart the agent",
+            )
+        }));
         if let Some(why) = &self.sockets.log_error {
             out.push(Condition::new(
                 Health::Ok,

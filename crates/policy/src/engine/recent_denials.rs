@@ -38,7 +38,7 @@ impl RecentDenials {
         let direction = match drop.cause {
             Cause::Policy(direction) => direction,
             Cause::NodeFirewall { .. } => Direction::Ingress,
-            Cause::Stray => return,
+            Cause::Stray | Cause::Exempt => return,
         };
         drop.ports = drop.ports.map(|(_, to)| (0, to));
         let mut entry = match self.0.iter().position(|entry| entry.drop == drop) {

@@ -4,17 +4,18 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, RwLock};
 
 use futures_util::future::BoxFuture;
+use ipnet::IpNet;
 use tokio::sync::{oneshot, watch};
 use weft_host::lock;
 use weft_netlink::thread;
 use weft_proto::api::Condition;
 use weft_proto::api::flows::Flow;
+use weft_proto::settings::OwnNodePolicy;
 
 use super::PolicyError;
-use super::lookup_queue::LookupQueue;
+use super::lookup_queue::LookupQueues;
 use super::report::PolicyReport;
 use crate::connection::Connection;
-use crate::nft::layout::Families;
 use crate::objects::{LocalPod, PodRef, Text};
 use crate::world::{Change, World};
 
@@ -24,6 +25,15 @@ pub trait PodLookup: Send + Sync {
     /// order with the watch events. Returns true if both are then known. The caller applies the
     /// timeout.
     fn lookup<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, bool>;
+}
+
+/// The settings that come from the cluster's ledger.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodNetwork {
+    /// The pod CIDRs.
+    pub cidrs: Vec<IpNet>,
+    /// Whether NetworkPolicies restrict connections from a pod to its own node.
+    pub own_node: OwnNodePolicy,
 }
 
 /// A request to the policy thread.
@@ -44,8 +54,7 @@ pub(super) struct Inbox {
     /// The first value of `local`: the leases from the previous run of the agent.
     pub(super) initial_local: Option<Vec<LocalPod>>,
     pub(super) had_local: bool,
-    /// New address families of the pod network, if they were set.
-    pub(super) families: Option<Families>,
+    pub(super) pod_network: Option<PodNetwork>,
     pub(super) synced: Option<bool>,
     /// Some of the changes come from the policy cache of a previous run.
     pub(super) from_cache: bool,
@@ -87,7 +96,7 @@ pub(super) struct Shared {
     pub(super) inbox: Mutex<Inbox>,
     pub(super) published: Mutex<EngineReport>,
     pub(super) applied: watch::Sender<Applied>,
-    pub(super) lookup_queue: LookupQueue,
+    pub(super) lookups: LookupQueues,
     pub(super) lookup: RwLock<Option<Arc<dyn PodLookup>>>,
     pub(super) waker: UnixStream,
 }

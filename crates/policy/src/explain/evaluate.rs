@@ -14,7 +14,9 @@ use crate::verdict::Flow;
 use crate::world::compile::{self, SelectedPolicies};
 use crate::world::resolved::{Grant, set_of_pattern};
 use crate::world::{Missing, World};
-use weft_proto::settings::UnknownPods;
+use weft_proto::settings::{OwnNodePolicy, UnknownPods};
+
+const DNS_PORT: u16 = 53;
 
 /// The DNS names from which a client is assumed to have resolved its destination.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +32,7 @@ pub enum AssumedNames<'a> {
 /// A connection under evaluation.
 pub(super) struct Connection<'a> {
     world: &'a World,
-    /// Why NetworkPolicy does not apply to the connection, if it does not.
+    /// Set if the connection is between a pod and itself, or a pod and its own node.
     exempt: Option<Reason>,
     pub names: AssumedNames<'a>,
     from: IpAddr,
@@ -70,6 +72,12 @@ impl World {
             notes.push(
                 "this applies only through a service; a pod can always reach its own address \
                  directly"
+                    .to_owned(),
+            );
+        }
+        if *one_node && !egress.allowed && port == DNS_PORT {
+            notes.push(
+                "untracked packets are not checked, so NodeLocal DNSCache still responds"
                     .to_owned(),
             );
         }
@@ -189,6 +197,13 @@ impl World {
 }
 
 impl Connection<'_> {
+    /// Returns why NetworkPolicy does not apply to the pod in this direction, if it does not.
+    fn exemption(&self, direction: Direction) -> Option<&Reason> {
+        let covers_own_node = direction == Direction::Egress
+            && self.world.settings.own_node == OwnNodePolicy::Enforce;
+        self.exempt.as_ref().filter(|reason| !(covers_own_node && **reason == Reason::OwnNode))
+    }
+
     pub(super) fn explain_direction(&self, direction: Direction) -> Side {
         let address = match direction {
             Direction::Egress => self.from,
@@ -229,7 +244,7 @@ impl Connection<'_> {
                 self.evaluate_policies(pod, &selected, direction, &mut side);
             }
             Some(Err(missing)) => {
-                let slot = match (self.exempt.is_some(), direction) {
+                let slot = match (self.exemption(direction).is_some(), direction) {
                     (false, _) => direction.into(),
                     (true, Direction::Ingress) => Slot::ClusterIngress,
                     (true, Direction::Egress) => Slot::ClusterEgress,
@@ -252,13 +267,13 @@ impl Connection<'_> {
         direction: Direction,
         side: &mut Side,
     ) {
-        if self.exempt.is_none() {
+        if self.exemption(direction).is_none() {
             side.isolated_by = selected.network.iter().map(|policy| policy.id.clone()).collect();
         }
         if self.evaluate_tier(Tier::Admin, pod, selected, direction, side) {
             return;
         }
-        match &self.exempt {
+        match self.exemption(direction) {
             Some(why) if !selected.network.is_empty() => {
                 side.reason = why.clone();
                 return;

@@ -49,8 +49,8 @@ pub enum Reason {
     /// The pod connects to itself. NetworkPolicy does not apply, and no ClusterNetworkPolicy
     /// decides.
     Itself,
-    /// The connection is between a pod and its own node. NetworkPolicy does not apply, and no
-    /// ClusterNetworkPolicy decides. Traffic from the node is always allowed.
+    /// The connection is between a pod and its own node, and no rule applies in this direction. Only
+    /// the pod's egress rules can, and those of NetworkPolicies only with `POLICY_OWN_NODE=enforce`.
     OwnNode,
     /// The endpoint is not a known pod, so no policy applies to it.
     NoPod,
@@ -162,6 +162,9 @@ impl Reason {
     fn describe(&self, pod: &str, direction: &str) -> String {
         match self {
             Self::Itself => "NetworkPolicy does not apply between a pod and itself".to_owned(),
+            Self::OwnNode if direction == "ingress" => {
+                "ingress rules do not apply between a pod and its own node".to_owned()
+            }
             Self::OwnNode => {
                 "NetworkPolicy does not apply between a pod and its own node".to_owned()
             }

@@ -4,8 +4,7 @@
 //! forward: established? accept ─► reply of an ended flow? drop ─► judge4 / judge6
 //! output:  established or untracked? accept ─► reply of an ended flow? drop ─► non-SYN TCP?
 //!          lost ─► from the node itself? accept ─► judge4 / judge6
-//! input:   established or untracked? accept ─► non-SYN TCP? lost
-//!          ─► cluster-egress4[source] / cluster-egress6[source]
+//! input:   established or untracked? accept ─► non-SYN TCP? lost ─► to-node
 //! ```
 //!
 //! In `forward`, a SYN that reuses the conntrack entry of a reset connection does not count as established.
@@ -14,9 +13,9 @@
 //! `output` handles packets that kube-proxy's IPVS mode passes on to a pod. They look locally
 //! generated, have the client's source address, and never traverse `forward`.
 //!
-//! `input` handles packets from pods to their own node, where only ClusterNetworkPolicy applies.
-//! Untracked packets are exempt: tunnel packets, IPv6 neighbor discovery, and traffic to a
-//! node-local DNS server whose rules disable conntrack.
+//! `input` handles packets from pods to their own node. Untracked packets are exempt: tunnel
+//! packets, IPv6 neighbor discovery, and traffic to a node-local DNS server whose rules disable
+//! conntrack.
 //!
 //! The base chains cost time for every packet, so they exist only while they are needed. They are
 //! created in the transaction that adds the first restricted pod, and deleted in the one that
@@ -25,12 +24,11 @@
 use weft_nftables::layout::Stage;
 use weft_proto::Family;
 
-use super::dispatch::dispatch_rule;
+use super::configured::TO_NODE_CHAIN;
 use super::elements::{hairpin_set_name, name, to_node_set_name};
 use super::ended_flows::drop_replies;
 use super::model::{BASE_CHAINS, Desired};
 use super::one_way_flows;
-use crate::state::Slot;
 use weft_netlink::uapi::*;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{End, REG, Rule};
@@ -44,7 +42,7 @@ pub(super) const LOST_CHAIN: &str = "lost";
 pub(crate) struct BaseChainNeeds {
     /// Some pod of this node is restricted.
     pub restricted: bool,
-    /// Some pod is also restricted in its traffic to this node.
+    /// Some pod has egress rules, which may restrict its traffic to this node.
     pub to_node: bool,
 }
 
@@ -115,9 +113,9 @@ fn input() -> ChainSpec {
         Rule::default().established_or_untracked().verdict(NF_ACCEPT, None),
         Rule::default().tcp_not_syn().verdict(NFT_GOTO, Some(LOST_CHAIN)),
         one_way_flows::jump_rule(),
+        Rule::default().goto(TO_NODE_CHAIN),
     ];
-    let by_source = Family::ALL.map(|family| dispatch_rule(Slot::ClusterEgress, family));
-    ChainSpec::at(Stage::PolicyInput, own.into_iter().chain(by_source))
+    ChainSpec::at(Stage::PolicyInput, own)
 }
 
 /// Returns the rules of [`LOST_CHAIN`]. After the conntrack entry of a denied connection to this

@@ -6,7 +6,7 @@
 //! to-itself4: cluster-egress4[source] ─► cluster-ingress4[destination]
 //! out4-ID: policy rules; each returns (allowed: continue with ingress) or goes to deny-out4
 //! out4-ID.…: the set of ports of a rule that has many
-//! deny-*:  count per pod ─► refuse-*: count per port, log (rate-limited per source by logged4
+//! deny-*:  hold-* ─► count per pod ─► refuse-*: count per port, log (rate-limited per source by logged4
 //!          and logged-out4), drop
 //! stray4:  from or to a restricted pod ─► refuse-stray: log, reset
 //! lost:    between this node and a pod in near4 or near6 ─► refuse-stray
@@ -20,8 +20,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_proto::Family;
+use weft_proto::settings::OwnNodePolicy;
 
 use super::base_chains::{LOST_CHAIN, lost_rules, update_base_chains};
+use super::configured::{
+    TO_NODE_CHAIN, hold_limit_set_name, hold_name, to_node_rules, unknown_name,
+};
 use super::dispatch::{
     address_registers, dispatch_rule, load_pod_address, match_hairpin, peer_end,
 };
@@ -60,12 +64,14 @@ const EGRESS_SOURCE_LOG_LIMIT: (u64, u32) = (5, 10);
 /// Number of bytes that are logged per packet: enough for the network and transport headers.
 const LOG_SNAPLEN: u32 = 128;
 
-/// Start of every NFLOG prefix. It is followed by [`direction_name`] or [`STRAY`].
+/// Start of every NFLOG prefix. It is followed by [`direction_name`], [`STRAY`] or [`EXEMPT`].
 pub(crate) const LOG_PREFIX: &str = "weft-policy ";
 /// End of the NFLOG prefix for dropped TCP packets that belong to no known connection.
 pub(crate) const STRAY: &str = "stray";
+/// End of the NFLOG prefix for accepted connections to this node, to which NetworkPolicy did not apply.
+pub(crate) const EXEMPT: &str = "exempt";
 
-const DIRECTIONS: [Direction; 2] = [Direction::Egress, Direction::Ingress];
+pub(super) const DIRECTIONS: [Direction; 2] = [Direction::Egress, Direction::Ingress];
 
 /// A set of address families.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,10 +109,13 @@ pub(crate) fn denied_set_name(direction: Direction, family: Family) -> String {
     name(&format!("refused-{}", direction_name(direction)), family)
 }
 
-/// Returns the name of the set of per-source log rate limiters. An element keeps the limit of the
-/// rule that added it, so each limit needs its own set.
-fn log_limit_set_name(family: Family, direction: Direction) -> String {
-    name(if direction == Direction::Egress { "logged-out" } else { "logged" }, family)
+/// Returns the name of the set of per-source rate limiters for a log prefix, and their limit. An
+/// element keeps the limit of the rule that added it, so each limit needs its own set.
+fn source_log_limit(family: Family, what: &str) -> (String, (u64, u32)) {
+    match what {
+        "out" | EXEMPT => (name(&format!("logged-{what}"), family), EGRESS_SOURCE_LOG_LIMIT),
+        _ => (name("logged", family), SOURCE_LOG_LIMIT),
+    }
 }
 
 /// Returns the nftables set elements that every pod address under policy needs: one that detects
@@ -127,7 +136,7 @@ pub(crate) fn elements_for(
     chain: String,
 ) -> impl Iterator<Item = SetEntry> {
     let family = Family::of(ip);
-    let to_node = (slot == Slot::ClusterEgress).then(|| (to_node_set_name(family), String::new()));
+    let to_node = (slot == Slot::Egress).then(|| (to_node_set_name(family), String::new()));
     let all = [(map_name(slot, family), chain)].into_iter().chain(to_node);
     all.map(move |(set, value)| ((set, address_key(ip)), value))
 }
@@ -151,8 +160,11 @@ pub(crate) fn fixed_layout() -> Desired {
     };
     for family in Family::ALL {
         set(hairpin_set_name(family), pair_set(family), Elements::new());
+        let log_limits = ["in", "out", EXEMPT].map(|what| source_log_limit(family, what).0);
+        for name in log_limits.into_iter().chain([hold_limit_set_name(family)]) {
+            set(name, rate_limit_set(family), Elements::new());
+        }
         for direction in DIRECTIONS {
-            set(log_limit_set_name(family, direction), rate_limit_set(family), Elements::new());
             set(denied_set_name(direction, family), counter_set(family), Elements::new());
         }
         for slot in Slot::ALL {
@@ -172,6 +184,7 @@ pub(crate) fn fixed_layout() -> Desired {
     chain(TRACKING_CHAIN.to_owned(), vec![Rule::default().established().verdict(NF_ACCEPT, None)]);
     chain(LOST_CHAIN.to_owned(), lost_rules());
     chain(one_way_flows::CHAIN.to_owned(), Vec::new());
+    chain(TO_NODE_CHAIN.to_owned(), to_node_rules(OwnNodePolicy::Enforce));
     for family in Family::ALL {
         chain(name("judge", family), judge_rules(family));
         let both =
@@ -186,7 +199,10 @@ pub(crate) fn fixed_layout() -> Desired {
             );
             let on = Rule::default()
                 .verdict(NFT_GOTO, Some(&format!("refuse-{}", direction_name(direction))));
-            chain(deny_name(direction, family), vec![count, on]);
+            let hold = hold_name(direction, family);
+            chain(deny_name(direction, family), vec![Rule::default().jump(&hold), count, on]);
+            chain(hold, Vec::new());
+            chain(unknown_name(direction, family), Vec::new());
         }
     }
     for (what, ports) in [("in", true), ("out", true), (STRAY, false)] {
@@ -199,7 +215,7 @@ pub(crate) fn fixed_layout() -> Desired {
                 .count_per_key(DENIED_PORTS_SET, REG);
             rules.push(count);
         }
-        rules.extend(Family::ALL.map(|family| log_rule(family, what)));
+        rules.extend(Family::ALL.map(|it| log_rule(Rule::default().family(it), it, what)));
         if what == STRAY {
             rules.push(reset_rule());
         }
@@ -209,18 +225,12 @@ pub(crate) fn fixed_layout() -> Desired {
     out
 }
 
-/// Returns the rule that logs a denied packet. The per-source limit comes before the global one, so
-/// that a flooding source cannot hide the denials of others.
-fn log_rule(family: Family, what: &str) -> Rule {
-    let (direction, (per_second, burst)) = if what == direction_name(Direction::Egress) {
-        (Direction::Egress, EGRESS_SOURCE_LOG_LIMIT)
-    } else {
-        (Direction::Ingress, SOURCE_LOG_LIMIT)
-    };
-    Rule::default()
-        .family(family)
-        .load_address(End::Source, family, REG)
-        .limit_per_key(&log_limit_set_name(family, direction), REG, per_second, burst)
+/// Extends a rule for one family to log the packet. The per-source limit comes before the global one,
+/// so that a flooding source cannot hide the denials of others.
+pub(super) fn log_rule(rule: Rule, family: Family, what: &str) -> Rule {
+    let (set, (per_second, burst)) = source_log_limit(family, what);
+    rule.load_address(End::Source, family, REG)
+        .limit_per_key(&set, REG, per_second, burst)
         .limit(LOGS_PER_SECOND, LOG_BURST)
         .log(&format!("{LOG_PREFIX}{what}"), DENIAL_LOG_GROUP, LOG_SNAPLEN)
 }
@@ -371,6 +381,11 @@ fn encode_rule(
 ) -> Vec<Vec<u8>> {
     let one = |port: &PortMatch| {
         let mut out = port.start_rule();
+        if let Peers::Unknown(known) = &rule.peers {
+            let peer = out.family(family).load_address(peer_end(direction), family, REG);
+            let unknown = peer.not_in(&set_name(kinds(known)?, family, known), REG);
+            return Some(unknown.jump(&unknown_name(direction, family)));
+        }
         if let Peers::Set(id) = &rule.peers {
             let kind = kinds(id)?;
             out = out.family(family);

@@ -8,6 +8,7 @@
 //! [`layout`], [`model`] and [`track`] do no I/O. [`kernel`] reads and writes the table.
 
 pub(crate) mod base_chains;
+pub(crate) mod configured;
 mod dispatch;
 pub(crate) mod elements;
 pub(crate) mod ended_flows;

@@ -12,7 +12,6 @@ use weft_nftables::expr::Rule;
 use weft_proto::Family;
 
 use super::dispatch::{dispatch_rule, match_hairpin};
-use super::model::{Edit, Observed};
 use crate::state::Slot;
 use weft_nftables::chain::ChainSpec;
 
@@ -24,18 +23,11 @@ pub(super) fn jump_rule() -> Rule {
     Rule::default().admitted_udp_flow().jump(CHAIN)
 }
 
-/// Changes an edit that would leave [`CHAIN`] empty, so that its packets skip the egress rules.
-pub(crate) fn keep_one_way_flows(edit: &mut Edit, observed: &Observed) {
+/// Returns [`CHAIN`] with the rules that let its packets skip the egress rules.
+pub(super) fn keeping_chain() -> ChainSpec {
     let check_ingress = Family::ALL.into_iter().flat_map(|family| {
         [match_hairpin(family).verdict(NFT_RETURN, None), dispatch_rule(Slot::Ingress, family)]
     });
     let rules = check_ingress.chain([Rule::default().verdict(NF_ACCEPT, None)]);
-    let desired = ChainSpec::new(CHAIN, rules);
-    if let Some(created) = edit.new_chains.get_mut(CHAIN) {
-        *created = desired;
-    } else if observed.chains.get(CHAIN) == Some(&desired.expected()) {
-        edit.rewrite.remove(CHAIN);
-    } else {
-        edit.rewrite.insert(CHAIN.to_owned(), desired);
-    }
+    ChainSpec::new(CHAIN, rules)
 }

@@ -93,7 +93,7 @@ impl Tracker {
         let mut subjects = self.subjects.iter().filter(|(ip, _)| families.has(Family::of(**ip)));
         BaseChainNeeds {
             restricted: subjects.clone().next().is_some(),
-            to_node: subjects.any(|(_, subject)| subject.cluster_egress.is_some()),
+            to_node: subjects.any(|(_, subject)| subject.egress.is_some()),
         }
     }
 

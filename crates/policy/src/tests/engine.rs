@@ -11,14 +11,17 @@ use tokio::time::Instant;
 
 use super::states::ip;
 use super::topology::{Node, is_reset, passes};
+use crate::engine::PodNetwork;
 use crate::engine::{EngineHandle, PodLookup, PolicyConfig};
 use crate::explain::ExplainQuery;
+use crate::lookup_limiter::LookupKind;
 use crate::objects::{LocalPod, PodRef};
 use crate::state::Protocol;
+use crate::world::Holder;
 use crate::world::{Change, PodAddressReport, Settings};
 use futures_util::future::BoxFuture;
 use weft_proto::api::Health;
-use weft_proto::settings::UnknownPods;
+use weft_proto::settings::{OwnNodePolicy, UnknownPods};
 use weft_testkit::{block_on, eventually};
 
 pub(super) fn from_json<T: DeserializeOwned>(value: Value) -> T {
@@ -75,7 +78,12 @@ pub(super) fn locals(numbers: &[usize]) -> Vec<LocalPod> {
 }
 
 pub(super) fn config() -> PolicyConfig {
-    let settings = Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: true };
+    let settings = Settings {
+        unknown: UnknownPods::Deny,
+        own_node: OwnNodePolicy::Enforce,
+        ipv4: true,
+        ipv6: true,
+    };
     PolicyConfig {
         settings,
         drop_established: true,
@@ -416,12 +424,16 @@ fn node_reported_addresses_are_looked_up_again_after_a_restart() {
         flush(&engine);
         engine
     };
-    let holder = Some((PodRef::new("default", "p2"), None));
+    let holder = Holder::Pod(PodRef::new("default", "p2"), None);
     drop(run_agent(Some(PodAddressReport { address, node: "other".into(), holder })));
     assert!(node.has_address("10.32.2.2"), "{}", node.rules());
     let engine = run_agent(None);
     let lookups = async {
-        tokio::time::timeout(Duration::from_secs(20), engine.addresses_to_look_up()).await
+        tokio::time::timeout(
+            Duration::from_secs(20),
+            engine.addresses_to_look_up(LookupKind::Other),
+        )
+        .await
     };
     assert!(block_timed(lookups).unwrap().contains(&address));
 }
@@ -570,7 +582,8 @@ fn an_address_family_can_be_added_to_the_pod_network() {
     assert!(!node.rules().contains("fd00:"), "{}", node.rules());
     // The existing pods have only IPv4. The new pod is dual-stack, and policy applies to both
     // families.
-    engine.set_families(true, true);
+    let cidrs = ["10.32.0.0/12", "fd00::/16"].map(|cidr| cidr.parse().unwrap()).into();
+    engine.set_pod_network(PodNetwork { cidrs, own_node: OwnNodePolicy::Enforce });
     engine.set_local_pods(before.into_iter().chain([local(4)]).collect());
     engine.submit(vec![pod(4, &json!({"app": "web"}))]);
     admit(&engine, 4);

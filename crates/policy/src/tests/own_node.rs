@@ -96,9 +96,10 @@ fn pod_to_node_is_restricted_but_node_to_pod_is_not() {
     }
     let ruleset = node.rules();
     assert!(ruleset.contains("tcp . 22 counter packets"), "{ruleset}");
-    // A NetworkPolicy alone never blocks traffic to the node.
-    let only = StateBuilder::default().chain("out", isolated(Direction::Egress, vec![]), P1);
-    node.install(&only.0);
+    let only = |direction| StateBuilder::default().chain("c", isolated(direction, vec![]), P1).0;
+    node.install(&only(Direction::Egress));
+    assert!(!connects(&node, 1, node_addresses()[0], 22, false), "a NetworkPolicy alone");
+    node.install(&only(Direction::Ingress));
     assert!(connects(&node, 1, node_addresses()[0], 22, true));
     assert!(!node.rules().contains("hook input"), "{}", node.rules());
 }

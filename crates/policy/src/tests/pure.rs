@@ -298,7 +298,7 @@ fn base_chains_exist_only_while_a_pod_is_restricted() {
     // The `input` chain exists only while traffic to the node is restricted.
     let guarded = isolated(Direction::Egress, vec![]);
     let to_node = StateBuilder(restricted.clone());
-    let to_node = to_node.chain_at(Slot::ClusterEgress, "near", guarded, &["10.0.0.1"]).0;
+    let to_node = to_node.chain_at(Slot::Egress, "near", guarded, &["10.0.0.1"]).0;
     kernel.apply(&tracker.edit(&delta(&restricted, &to_node), both));
     assert_eq!(hooks(&kernel), ["forward", "input", "output"]);
     assert_eq!(kernel, as_observed(&layout(&to_node, both)));

@@ -61,6 +61,9 @@ pub(crate) struct ClusterState {
     pub(crate) addresses: HashMap<IpAddr, Box<AddressState>>,
     /// Pods with addresses that their nodes have reported, but the API server has not.
     pub(super) reported: HashMap<PodRef, NodeReportedAddresses>,
+    /// Addresses that something other than a pod holds, according to their nodes. Each has the number
+    /// of rechecks since its last report.
+    pub(crate) without_pod: BTreeMap<IpAddr, u8>,
 }
 
 /// The addresses and nodes whose policy chains or sets must be recomputed after a batch of cluster
@@ -95,6 +98,7 @@ impl ClusterState {
             }
             Change::DnsPods(addresses) => self.dns_pods = addresses,
             Change::PodAddressReport(report) => self.apply_report(report, touched),
+            Change::RecheckStarted => self.expire_reports(touched),
             Change::PodGone(key) => self.set_pod(&key, None, touched),
             Change::AllPods(pods) => {
                 let new: BTreeSet<PodRef> = pods.iter().map(|pod| pod.key.clone()).collect();

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::merge::{RuleMerger, SetDefs};
+use super::groups::SetDef;
+use super::merge::{RuleMerger, SetDefs, define_set};
 use crate::objects::cluster::{ClusterPolicy, ClusterRule, Tier};
 use crate::objects::{NamedPort, NetworkPolicy, Text, network};
 use crate::state::{Action, Chain, Direction, Peers, Ports, Rule, SetId};
@@ -21,8 +22,8 @@ pub(crate) struct SelectedPolicies<'a> {
 }
 
 impl<'a> SelectedPolicies<'a> {
-    /// Returns the policies that apply between a pod and itself or its node, where NetworkPolicy
-    /// does not. If a NetworkPolicy selects the pod, the baseline tier is skipped there too.
+    /// Returns the policies that apply between a pod and itself, where NetworkPolicy does not.
+    /// If a NetworkPolicy selects the pod, the baseline tier is skipped there too.
     pub(crate) fn cluster_only(&self) -> SelectedPolicies<'a> {
         let mut cluster = self.cluster.clone();
         cluster.retain(|policy| policy.tier == Tier::Admin || self.network.is_empty());
@@ -107,17 +108,20 @@ pub(super) fn chain(
     } else {
         (main, end)
     };
-    let chain = Chain { direction, admin, main, default_action: end };
+    let mut chain = Chain { direction, admin, main, default_action: end };
     let can_deny = chain.default_action == Action::Deny
         || chain.admin.iter().chain(&chain.main).any(|rule| rule.action == Action::Deny);
     if !can_deny {
         return (None, SetDefs::new());
     }
+    for rules in [&mut chain.admin, &mut chain.main] {
+        deny_unknown_peers(rules, &mut sets);
+    }
     // Drop the sets that only omitted rules referred to.
     let rules = || chain.admin.iter().chain(&chain.main);
     let referenced: BTreeSet<&SetId> = rules()
         .filter_map(|rule| match &rule.peers {
-            Peers::Set(id) => Some(id),
+            Peers::Set(id) | Peers::Unknown(id) => Some(id),
             Peers::Any => None,
         })
         .chain(rules().filter_map(|rule| match &rule.ports {
@@ -127,6 +131,30 @@ pub(super) fn chain(
         .collect();
     sets.retain(|id, _| referenced.contains(id));
     (Some(chain), sets)
+}
+
+/// Denies unknown pod addresses before each Deny or Pass rule that selects pods. Such an address is
+/// in no set, so it would skip the rule whatever its pod's labels are.
+fn deny_unknown_peers(rules: &mut Vec<Rule>, sets: &mut SetDefs) {
+    let mut guarded = BTreeSet::new();
+    for rule in std::mem::take(rules) {
+        let selects_pods =
+            matches!(&rule.peers, Peers::Set(id) if matches!(sets.get(id), Some(SetDef::Pods(_))));
+        let ports = match &rule.ports {
+            _ if rule.action == Action::Accept => None,
+            // The pod decides which port has the name.
+            Ports::PerDestination(_) => Some(Ports::Any),
+            ports => selects_pods.then(|| ports.clone()),
+        };
+        if let Some(ports) = ports
+            && !guarded.contains(&Ports::Any)
+            && guarded.insert(ports.clone())
+        {
+            let peers = Peers::Unknown(define_set(SetDef::Known, sets));
+            rules.push(Rule { peers, ports, action: Action::Deny });
+        }
+        rules.push(rule);
+    }
 }
 
 fn matches_all(rule: &Rule) -> bool {

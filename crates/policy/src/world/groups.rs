@@ -43,6 +43,8 @@ impl PodGroup {
 pub(super) enum SetDef {
     /// The addresses of the pods in any of these groups, which are sorted.
     Pods(Vec<PodGroup>),
+    /// All addresses whose holder [is known](super::cluster_state::ClusterState::is_known).
+    Known,
     /// The addresses of the nodes that match the selector.
     Nodes(Selector),
     /// The addresses that pods resolve from the names that match this pattern.
@@ -58,7 +60,7 @@ pub(super) enum SetDef {
 impl SetDef {
     pub(super) fn kind(&self) -> SetKind {
         match self {
-            Self::Pods(_) | Self::Nodes(_) | Self::Overlay(_) => SetKind::Addresses,
+            Self::Pods(_) | Self::Known | Self::Nodes(_) | Self::Overlay(_) => SetKind::Addresses,
             Self::Ranges(_) => SetKind::Ranges,
             Self::Domain(_) => SetKind::Resolved,
             Self::Ports(..) => SetKind::Ports,
@@ -76,7 +78,9 @@ impl SetDef {
                 .filter(|port| port.name == *name && protocol.is_none_or(|p| p == port.protocol))
                 .map(|port| Element::Port(address, port.protocol, port.port))
                 .collect(),
-            Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) | Self::Domain(_) => Vec::new(),
+            Self::Known | Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) | Self::Domain(_) => {
+                Vec::new()
+            }
         }
     }
 
@@ -88,7 +92,9 @@ impl SetDef {
                 // The set covers all pods, even in unknown namespaces, so no group describes it.
                 vec![]
             }
-            Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) | Self::Domain(_) => vec![],
+            Self::Known | Self::Nodes(_) | Self::Ranges(_) | Self::Overlay(_) | Self::Domain(_) => {
+                vec![]
+            }
         }
     }
 

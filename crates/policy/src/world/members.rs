@@ -55,6 +55,26 @@ impl CompiledState {
         }
     }
 
+    /// Updates the `touched` addresses in the set of known addresses, unless that set is one of the
+    /// newly created ones in `except`.
+    pub(super) fn update_known_set<'a>(
+        &mut self,
+        known: &ClusterState,
+        touched: impl Iterator<Item = &'a IpAddr>,
+        except: &BTreeSet<u32>,
+        delta: &mut Delta,
+    ) {
+        let Some(set) = self.sets.known.filter(|it| !except.contains(it)) else { return };
+        let Some(id) = self.sets.get(set).map(|set| &set.id) else { return };
+        let Some((_, current)) = self.state.sets.get_mut(id) else { return };
+        for address in touched {
+            let element = Element::Address(*address);
+            let old = current.get(&element).copied().into_iter().collect();
+            let new = known.is_known(*address).then_some(element).into_iter().collect();
+            apply_difference(id, current, &old, &new, delta);
+        }
+    }
+
     /// Recomputes the address sets of the policies' node selectors, and records the changes in
     /// `delta`. Skips the newly created sets in `except`.
     pub(super) fn update_node_sets(
@@ -142,6 +162,7 @@ impl CompiledState {
             let Some(set) = self.sets.get(number) else { continue };
             let elements = match &set.def {
                 SetDef::Pods(_) | SetDef::Ports(..) => elements.remove(&number).unwrap_or_default(),
+                SetDef::Known => known.known_addresses().map(Element::Address).collect(),
                 SetDef::Nodes(selector) => node_elements(known, selector),
                 SetDef::Domain(_) => continue,
                 SetDef::Ranges(ranges) => {

@@ -259,7 +259,7 @@ fn add_named_port_rules(
     }
 }
 
-fn define_set(def: SetDef, sets: &mut SetDefs) -> SetId {
+pub(super) fn define_set(def: SetDef, sets: &mut SetDefs) -> SetId {
     let id = naming::set_id(&def);
     sets.insert(id.clone(), def);
     id

@@ -27,14 +27,14 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use weft_proto::api::{PolicyDirection, PolicyPod};
-use weft_proto::settings::UnknownPods;
+use weft_proto::settings::{OwnNodePolicy, UnknownPods};
 
 use crate::objects::{
     ClusterPolicy, Labels, LocalPod, Namespace, NetworkPolicy, Node, Pod, PodRef, Problem, Text,
     Tier,
 };
 use crate::state::{Delta, Direction, PolicyState};
-pub use crate::world::cluster_state::reported_addresses::PodAddressReport;
+pub use crate::world::cluster_state::reported_addresses::{Holder, PodAddressReport};
 use cluster_state::{ClusterState, Touched};
 use update::CompiledState;
 
@@ -43,6 +43,8 @@ use update::CompiledState;
 pub struct Settings {
     /// How to treat pods that are not known yet.
     pub unknown: UnknownPods,
+    /// Whether NetworkPolicies restrict connections from a pod to its own node.
+    pub own_node: OwnNodePolicy,
     /// The pod network has IPv4 addresses.
     pub ipv4: bool,
     /// The pod network has IPv6 addresses.
@@ -58,6 +60,8 @@ pub enum Change {
     PodGone(PodRef),
     /// A node reported which pod has one of its addresses.
     PodAddressReport(PodAddressReport),
+    /// The addresses that only their nodes have reported are about to be looked up again.
+    RecheckStarted,
     /// Replaces all pods, as at the end of a list.
     AllPods(Vec<Arc<Pod>>),
     /// A namespace was created or updated.
@@ -199,9 +203,15 @@ impl World {
         holder.owner.clone().or_else(leased)
     }
 
-    /// Returns the pod addresses that only their nodes have reported, and the API server has not.
+    /// Returns the addresses that only their nodes have reported, and the API server has not.
     pub fn node_reported_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.known.reported.values().flat_map(|reported| reported.from_node.iter().copied())
+        let pods = self.known.reported.values().flat_map(|reported| &reported.from_node);
+        pods.chain(self.known.without_pod.keys()).copied()
+    }
+
+    /// Returns true if a rule may deny this address only because its holder is unknown.
+    pub(crate) fn may_deny_as_unknown(&self, address: IpAddr) -> bool {
+        self.compiled.sets.known.is_some() && !self.known.is_known(address)
     }
 
     /// Returns the first underlay address of the node with this overlay address. Intended for log

@@ -89,6 +89,7 @@ impl NameHasher {
                     self.byte(2);
                     self.text(&id.0);
                 }
+                Peers::Unknown(_) => self.byte(3),
             }
             match &rule.ports {
                 Ports::Any => self.byte(1),
@@ -146,6 +147,7 @@ pub(super) fn set_id(def: &SetDef) -> SetId {
             hasher.groups(groups);
             'p'
         }
+        SetDef::Known => 'k',
         SetDef::Domain(pattern) => {
             hasher.text(pattern);
             'd'

@@ -33,6 +33,8 @@ pub(super) struct Sets {
     free: Vec<u32>,
     by_id: HashMap<SetId, u32>,
     pub(super) index: SetIndex,
+    /// The number of the set of known addresses, while a rule needs it.
+    pub(super) known: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -57,6 +59,9 @@ impl Sets {
             u32::try_from(self.list.len() - 1).unwrap_or(u32::MAX)
         });
         self.by_id.insert(id.clone(), number);
+        if def == SetDef::Known {
+            self.known = Some(number);
+        }
         self.list[number as usize] = Some(SetUse { id, def, ref_count: 0 });
         number
     }
@@ -131,6 +136,8 @@ impl CompiledState {
         if !touched.overlay.is_empty() {
             self.update_overlay_sets(known, &touched.overlay, &new_sets, &mut delta);
         }
+        let addresses = touched.addresses.iter().chain(&touched.overlay);
+        self.update_known_set(known, addresses, &new_sets, &mut delta);
         self.fill_new_sets(known, &new_sets, &mut delta);
         for address in touched.addresses.iter().chain(&touched.subjects) {
             known.remove_address_if_unused(*address);
@@ -237,6 +244,7 @@ impl CompiledState {
         self.sets.index.remove(number, &set.def);
         self.sets.by_id.remove(&set.id);
         self.sets.free.push(number);
+        self.sets.known.take_if(|known| *known == number);
         if let Some((_, elements)) = self.state.sets.remove(&set.id) {
             for address in elements.iter().filter_map(Element::address) {
                 if let Some(holder) = known.addresses.get_mut(&address) {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use weft_policy::explain::Preview;
 use weft_policy::world::{Change, Settings, World};
 use weft_proto::api::workloads::{PolicySuggestion, Verdict};
-use weft_proto::settings::UnknownPods;
+use weft_proto::settings::{OwnNodePolicy, UnknownPods};
 
 use crate::check::check;
 use crate::cluster::ClusterHistory;
@@ -70,7 +70,12 @@ fn record(resolver: &Resolver, observations: &[Observation]) -> ClusterHistory {
 }
 
 fn preview() -> Preview {
-    let mut world = World::new(Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: false });
+    let mut world = World::new(Settings {
+        unknown: UnknownPods::Deny,
+        own_node: OwnNodePolicy::Enforce,
+        ipv4: true,
+        ipv6: false,
+    });
     world.apply(Change::Namespace(
         serde_json::from_value(json!({"metadata": {"name": "shop"}})).unwrap(),
     ));

@@ -9,7 +9,7 @@ use weft_policy::connection::Connection;
 use weft_policy::objects::{ClusterPolicy, LocalPod, Namespace, NetworkPolicy, Node, Pod, PodRef};
 use weft_policy::world::{Change, Settings, World};
 use weft_policy::{nflog, nft};
-use weft_proto::settings::UnknownPods;
+use weft_proto::settings::{OwnNodePolicy, UnknownPods};
 
 /// Maximum number of problems that are reported for one policy.
 const MAX_PROBLEMS: usize = 17;
@@ -79,7 +79,12 @@ pub(super) fn objects(bytes: &[u8]) {
             uid: None,
         })
     };
-    let settings = Settings { unknown: UnknownPods::Deny, ipv4: true, ipv6: true };
+    let settings = Settings {
+        unknown: UnknownPods::Deny,
+        own_node: OwnNodePolicy::Enforce,
+        ipv4: true,
+        ipv6: true,
+    };
     let mut world = World::new(settings);
     world.apply(local());
     for line in lines() {

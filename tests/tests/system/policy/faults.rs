@@ -279,7 +279,7 @@ fn pods_come_and_go_while_policies_change() -> Result {
         lab.api.put(&noise)?;
         lab.mark_running("y", &name, &old)?;
         let what = format!("round {round}: just attached");
-        oracle::assert_no_forbidden_traffic(&mut lab, "y/guest", Some("z"), &what)?;
+        oracle::assert_no_forbidden_traffic(&mut lab, Some("z"), &what)?;
         if round % 4 == 0 {
             oracle::check(&mut lab, &format!("round {round}: converged"))?;
         }

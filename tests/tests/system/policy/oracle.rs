@@ -9,7 +9,7 @@ use serde_json::Value;
 use weft_policy::state::Protocol;
 use weft_tests::Result;
 use weft_tests::policy::Objects;
-use weft_tests::policy::naive::{self, Connection, Direction};
+use weft_tests::policy::naive::{self, Connection};
 use weft_tests::policy_lab::{LabPod, PolicyLab, status};
 use weft_tests::prober::Expect;
 
@@ -107,15 +107,11 @@ fn describe_policy(policy: &Value) -> String {
     format!("{}: {}", policy["metadata"]["name"].as_str().unwrap_or_default(), policy["spec"])
 }
 
-/// Verifies that no forbidden connection passes, although the pod `new` has only just been
-/// attached. Allowed connections need not work yet.
-///
-/// Other nodes cannot apply a Deny rule to the new pod as a peer before they learn its address. If
-/// cluster policies exist, only the new pod's own side is therefore checked. Cells with an end in
-/// the namespace `changing` are skipped, because its policies are being changed.
+/// Verifies that no forbidden connection passes, although a pod has only just been attached. Allowed
+/// connections need not work yet. Cells with an end in the namespace `changing` are skipped, because
+/// its policies are being changed.
 pub(crate) fn assert_no_forbidden_traffic(
     lab: &mut PolicyLab,
-    new: &str,
     changing: Option<&str>,
     what: &str,
 ) -> Result {
@@ -126,17 +122,12 @@ pub(crate) fn assert_no_forbidden_traffic(
         .filter(|(name, _)| changing.is_some_and(|m| name.split('/').next() == Some(m)))
         .flat_map(|(_, pod)| pod.addresses())
         .collect();
-    let new = lab.pods.get(new).map(LabPod::addresses).unwrap_or_default();
-    let no_cluster_policies = objects.cluster_policies.is_empty();
     let may_pass = |from: IpAddr, to: IpAddr, protocol, port| {
         let connection = Connection { from, to, protocol: protocol_name(protocol), port };
-        let half = |direction| naive::allowed_in(&objects, connection, direction);
-        let egress = new.contains(&to) && !no_cluster_policies || half(Direction::Egress);
-        let ingress = new.contains(&from) && !no_cluster_policies || half(Direction::Ingress);
         from == to
             || changing_addresses.contains(&from)
             || changing_addresses.contains(&to)
-            || egress && ingress
+            || naive::allowed(&objects, connection)
     };
     let (wrong, _) = lab.compare(|from, to, protocol, port| {
         if may_pass(from, to, protocol, port) { Expect::Either } else { Expect::Denied }

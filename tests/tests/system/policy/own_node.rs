@@ -1,6 +1,7 @@
 //! Policy for traffic between a pod and its own node, which does not pass the kernel's forwarding
 //! path.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
@@ -8,23 +9,27 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
+use weft_proto::api::{Health, Reason};
 use weft_tests::apiserver::objects;
-use weft_tests::policy_lab::PolicyLab;
-use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::conditions::{wait_condition, wait_no_condition};
+use weft_tests::policy::naive::{self, Connection};
+use weft_tests::policy_lab::{LabPod, PolicyLab};
+use weft_tests::seeded_rng::SeededRng;
+use weft_tests::{Node, Result, WAIT_TIMEOUT, wait_until};
 
 use crate::policy::visibility::run_agent_cli;
-use crate::policy::{oracle, start_lab_with_ranges};
+use crate::policy::{cases, list_policies, oracle, remove_policy, start_lab, start_lab_with};
 
 /// Port of a host service that no pod needs.
-const SSH_PORT: u16 = 22;
+pub(crate) const SSH_PORT: u16 = 22;
 /// Port of a host service that all pods need.
 const DNS_PORT: u16 = 53;
 
-fn listen(netns: &Netns, port: u16) -> Result<TcpListener> {
+pub(crate) fn listen(netns: &Netns, port: u16) -> Result<TcpListener> {
     Ok(netns.run(|| TcpListener::bind(("::", port)))??)
 }
 
-fn can_connect(from: &Netns, to: IpAddr, port: u16) -> Result<bool> {
+pub(crate) fn can_connect(from: &Netns, to: IpAddr, port: u16) -> Result<bool> {
     let to = SocketAddr::new(to, port);
     Ok(from.run(|| TcpStream::connect_timeout(&to, Duration::from_secs(1)))?.is_ok())
 }
@@ -47,8 +52,10 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new() -> Result<Self> {
-        let lab = start_lab_with_ranges("10.32.1.0/25,fd00:77::/48")?;
+    /// `mode` is the value of `POLICY_OWN_NODE`.
+    fn new(mode: &str) -> Result<Self> {
+        let range = "10.32.1.0/25,fd00:77::/48";
+        let lab = start_lab_with(|it| it.range(range).env("POLICY_OWN_NODE", mode))?;
         let (mut servers, mut nodes) = (Vec::new(), [Vec::new(), Vec::new()]);
         let pod = &lab.pods["x/a"];
         ensure!(pod.node == 1, "x/a is on n{}", pod.node);
@@ -109,7 +116,7 @@ impl Fixture {
 
 #[test]
 fn a_cluster_policy_can_deny_access_to_the_pods_own_node() -> Result {
-    let mut fixture = Fixture::new()?;
+    let mut fixture = Fixture::new("auto")?;
     fixture.wait_reachability("without policies", SSH_PORT, [true, true])?;
     // Without policies, agents do not watch the pods of other nodes, so node 2 cannot answer.
     let own = fixture.nodes[0][0].to_string();
@@ -134,21 +141,114 @@ fn a_cluster_policy_can_deny_access_to_the_pods_own_node() -> Result {
         Ok(fixture.lab.policy(1)?.refused_out > 0)
     })?;
 
-    // A NetworkPolicy never blocks a pod's access to its own node, even when the Admin tier passes
-    // the decision to it.
-    let closed = json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] });
-    fixture.lab.api.put(&objects::network_policy("x", "closed", closed))?;
+    isolate_pods(&fixture.lab, "x")?;
     fixture.set_admin_egress(&[node_rule("Accept", Some(DNS_PORT)), node_rule("Pass", None)])?;
-    fixture.check("after a Pass rule", SSH_PORT, [true, false])?;
+    fixture.check("accepted before the NetworkPolicy", DNS_PORT, [true, true])?;
     fixture.lab.api.delete("clusternetworkpolicies", "", "guard")?;
     fixture.lab.converge()?;
-    fixture.check("by NetworkPolicy alone", SSH_PORT, [true, false])
+    fixture.check("by NetworkPolicy alone", SSH_PORT, [false, false])
+}
+
+pub(crate) fn isolate_pods(lab: &PolicyLab, namespace: &str) -> Result {
+    let closed = json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] });
+    lab.api.put(&objects::network_policy(namespace, "closed", closed)).map(drop)
+}
+
+/// Waits until a node notes that it would deny `connection`.
+pub(crate) fn wait_for_note(node: &Node, connection: &str) -> Result {
+    wait_until(&format!("a note about {connection}"), WAIT_TIMEOUT, || {
+        let note = wait_condition(node, &Reason::PolicyOwnNode)?;
+        ensure!(note.health == Health::Ok && note.message.contains(connection), "{note:?}");
+        Ok(true)
+    })
+    .map(drop)
+}
+
+#[test]
+fn an_exempt_node_notes_the_connections_that_it_would_deny() -> Result {
+    let fixture = Fixture::new("allow")?;
+    let (own, node) = (fixture.nodes[0][0], fixture.lab.cluster.node(1));
+    let _open = fixture.pod.run(|| TcpStream::connect((own, DNS_PORT)))??;
+    isolate_pods(&fixture.lab, "x")?;
+    wait_for_note(node, &format!("x/a to {own}:{DNS_PORT} (TCP)"))?;
+    fixture.check("by NetworkPolicy alone", SSH_PORT, [true, false])?;
+    wait_for_note(node, &format!("x/a to {own}:{SSH_PORT} (TCP)"))?;
+    fixture.set_admin_egress(&[node_rule("Deny", Some(DNS_PORT)), node_rule("Pass", None)])?;
+    fixture.wait_reachability("after a Pass rule", SSH_PORT, [true, false])?;
+    fixture.wait_reachability("after a Deny rule", DNS_PORT, [false, false])?;
+    fixture.set_admin_egress(&[node_rule("Accept", None)])?;
+    wait_no_condition(node, &Reason::PolicyOwnNode)
+}
+
+/// NodeLocal DNSCache listens on a dummy interface, and disables conntrack for its traffic.
+#[test]
+fn an_isolated_pod_reaches_a_node_local_dns_cache_and_answers_probes() -> Result {
+    const CACHE: [u8; 4] = [169, 254, 20, 10];
+    let fixture = Fixture::new("auto")?;
+    let (node, cache) = (fixture.lab.cluster.node(1), IpAddr::from(CACHE));
+    node.netns().ip(&format!("addr add {cache}/32 dev lo\n"))?;
+    let rules = format!(
+        "table ip cache {{ chain pre {{ type filter hook prerouting priority raw; \
+         ip daddr {cache} th dport {DNS_PORT} notrack; }}; chain out {{ type filter hook output \
+         priority raw; ip saddr {cache} th sport {DNS_PORT} notrack; }}; }}"
+    );
+    node.exec(&["nft", &rules])?;
+    isolate_pods(&fixture.lab, "x")?;
+    fixture.wait_reachability("isolated", DNS_PORT, [false, false])?;
+    fixture.pod.run(|| TcpStream::connect_timeout(&(cache, DNS_PORT).into(), WAIT_TIMEOUT))??;
+    ensure!(!can_connect(&fixture.pod, cache, SSH_PORT)?, "another port of the cache's address");
+    let _server = listen(&fixture.pod, 8080)?;
+    for address in fixture.lab.pods["x/a"].addresses() {
+        node.netns()
+            .run(|| TcpStream::connect_timeout(&(address, 8080).into(), WAIT_TIMEOUT))??;
+    }
+    Ok(())
+}
+
+#[test]
+fn truth_table_of_the_pods_own_nodes() -> Result {
+    const MIN_CASES: usize = 6;
+    const PORTS: [u16; 2] = [80, 81];
+    let (lab, mut rng) = (start_lab()?, SeededRng::new("own nodes"));
+    let nodes = lab.cluster.nodes();
+    let servers = nodes.iter().flat_map(|node| PORTS.map(|port| listen(&node.netns(), port)));
+    let _servers = servers.collect::<Result<Vec<_>>>()?;
+    let addresses = Vec::from_iter(nodes.iter().map(|node| node.plan.address.to_string()));
+    let (mut case, mut verdicts) = (0, BTreeSet::new());
+    while case < MIN_CASES || verdicts.len() < 2 {
+        case += 1;
+        list_policies(&lab)?.iter().try_for_each(|policy| remove_policy(&lab, policy))?;
+        for name in ["a", "b", "c"].map(|name| format!("{name}{case}")) {
+            lab.api.put(&cases::network_policy(&mut rng, &name, &addresses))?;
+        }
+        lab.api.put(&cases::cluster_policy(&mut rng, &format!("c{case}"), &addresses))?;
+        lab.converge()?;
+        let objects = oracle::list_objects(&lab)?;
+        let check = |pod: &LabPod, port| {
+            let (from, to) = (pod.address, lab.cluster.node(pod.node).plan.address);
+            let cell = Connection { from, to, protocol: "TCP", port };
+            let is_allowed = naive::allowed(&objects, cell);
+            let timeout = if is_allowed { WAIT_TIMEOUT } else { Duration::from_millis(500) };
+            let connect = || TcpStream::connect_timeout(&(to, port).into(), timeout);
+            let connects = Netns::named(&pod.plan.netns).run(connect)?.is_ok();
+            ensure!(connects == is_allowed, "case {case}: {cell:?}: connects is {connects}");
+            Ok(is_allowed)
+        };
+        let results = std::thread::scope(|scope| {
+            let cells = lab.pods.values().flat_map(|pod| PORTS.map(|port| (pod, port)));
+            let threads =
+                Vec::from_iter(cells.map(|(pod, port)| scope.spawn(move || check(pod, port))));
+            threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Result<Vec<_>>>()
+        });
+        verdicts.extend(results?);
+    }
+    Ok(())
 }
 
 /// The rules survive the agent's exit. A connection that was open before the policy is terminated.
 #[test]
 fn denial_of_the_pods_own_node_outlives_the_agent() -> Result {
-    let mut fixture = Fixture::new()?;
+    let mut fixture = Fixture::new("auto")?;
     let own = fixture.nodes[0][0];
     let to = SocketAddr::new(own, SSH_PORT);
     let mut open = fixture.pod.run(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT))??;

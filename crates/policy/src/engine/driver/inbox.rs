@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::super::PolicyError;
-use super::{Driver, Stage};
+use super::{Driver, FastPath, Stage};
 use crate::connection::Connection;
 use crate::conntrack::ScanRequest;
-use crate::engine::shared::{Applied, Command};
+use crate::engine::shared::{Applied, Command, PodNetwork};
 use crate::nft::ended_flows::block_replies;
 use crate::nft::layout::Families;
 use crate::nft::model::Observed;
@@ -20,15 +20,16 @@ use crate::state::{Delta, Element, SetId};
 use crate::world::Change;
 use weft_host::{debug_log, lock};
 use weft_netlink::thread;
-use weft_proto::settings::UnknownPods;
+use weft_proto::Family;
+use weft_proto::settings::{OwnNodePolicy, UnknownPods};
 
 impl Driver {
     pub(crate) fn process_inbox(&mut self) {
         thread::drain(&self.sockets.wakeup);
-        let (families, changes, initial_local, local, synced, from_cache, generation, commands) = {
+        let (network, changes, initial_local, local, synced, from_cache, generation, commands) = {
             let mut inbox = lock(&self.shared.inbox);
             (
-                inbox.families.take(),
+                inbox.pod_network.take(),
                 std::mem::take(&mut inbox.changes),
                 inbox.initial_local.take(),
                 inbox.local.take(),
@@ -38,10 +39,8 @@ impl Driver {
                 std::mem::take(&mut inbox.commands),
             )
         };
-        if let Some(families) = families {
-            self.inputs.world.set_families(families.v4, families.v6);
-            self.inputs.report_cache = None;
-            self.add_families(families);
+        if let Some(network) = network {
+            self.set_pod_network(network);
         }
         if generation != self.inputs.generation {
             self.inputs.generation = generation;
@@ -73,13 +72,18 @@ impl Driver {
         if !matches!(self.rules.stage, Stage::Synced(_)) {
             return Vec::new();
         }
-        let state = self.inputs.world.state();
+        let (state, own_node) = (self.inputs.world.state(), self.inputs.world.settings.own_node);
         entries.retain_mut(|entry| {
             let Connection { from, to, flow, .. } = *entry;
             let is_resolved =
                 |set: &SetId| self.inputs.world.may_have_resolved(set, from, to, entry.opened_at());
             if entry.to_node {
-                return !state.verdict_to_node_with_names(from, to, flow, &is_resolved).allowed();
+                let verdict =
+                    state.verdict_to_node_with_names(own_node, [from, to], flow, &is_resolved);
+                if verdict.allowed() && own_node == OwnNodePolicy::Allow {
+                    self.diagnostics.exempt_connections.add(&self.inputs.world, [from, to], flow);
+                }
+                return !verdict.allowed();
             }
             let verdict = state.verdict_with_names(from, to, flow, &is_resolved);
             entry.denied_on_ingress = !verdict.ingress.allowed();
@@ -87,25 +91,42 @@ impl Driver {
         });
         let edit = block_replies(&entries);
         if !edit.is_empty()
-            && let Err(error) = self.transact(&edit)
+            && let Err(error) = self.transact(&edit, FastPath::Invalidate)
         {
             tracing::warn!(%error, "cannot block the replies of denied UDP flows");
         }
         entries
     }
 
+    fn set_pod_network(&mut self, PodNetwork { cidrs, own_node }: PodNetwork) {
+        if (&cidrs, own_node) == (&self.rules.pod_cidrs, self.inputs.world.settings.own_node) {
+            return;
+        }
+        let [v4, v6] = [Family::V4, Family::V6]
+            .map(|family| cidrs.iter().any(|cidr| Family::of_net(cidr) == family));
+        self.inputs.world.set_families(v4, v6);
+        self.inputs.world.settings.own_node = own_node;
+        self.inputs.report_cache = None;
+        self.rules.families = self.rules.families.union(Families { v4, v6 });
+        self.rules.pod_cidrs = cidrs;
+        self.reconcile_new_settings();
+    }
+
     /// Extends the table to additional address families, so that the existing policies apply to
     /// them too.
     fn add_families(&mut self, more: Families) {
         let families = self.rules.families.union(more);
-        if families == self.rules.families {
-            return;
+        if families != self.rules.families {
+            self.rules.families = families;
+            self.reconcile_new_settings();
         }
-        self.rules.families = families;
+    }
+
+    /// Schedules a reconciliation, because no delta describes a change of the settings. The difference
+    /// does not count as a repair.
+    fn reconcile_new_settings(&mut self) {
         if let Stage::Synced(tracker) = &mut self.rules.stage {
             *tracker = Tracker::from_state(self.inputs.world.state());
-            // No delta describes this change, so reconcile. The difference must not count as a
-            // repair.
             (self.rules.table.in_sync, self.rules.converged) = (false, false);
             self.schedule.reconcile_at = Instant::now();
         }
@@ -182,10 +203,24 @@ impl Driver {
         let result = match &mut self.rules.stage {
             Stage::Synced(tracker) => {
                 let edit = tracker.edit(&delta, self.rules.families);
+                let affected = tracker.affected(&delta);
+                // The rules accept established connections whatever the sets contain, and the
+                // conntrack scan pauses the fast path itself. Only `first-packet` caches verdicts.
+                let has_stale_verdicts =
+                    self.config.dns.has_first_packet_fast_path && !affected.is_empty();
+                let fast_path = if delta.changes_only_elements() && !has_stale_verdicts {
+                    FastPath::Keep
+                } else {
+                    FastPath::Invalidate
+                };
                 if self.config.drop_established {
-                    request.changed = tracker.affected(&delta);
+                    request.changed = affected;
                 }
-                if self.rules.table.in_sync { self.write(&edit) } else { self.reconcile_full() }
+                if self.rules.table.in_sync {
+                    self.write(&edit, fast_path)
+                } else {
+                    self.reconcile_full()
+                }
             }
             _ if first_sync => {
                 self.rules.stage = Stage::Synced(Tracker::from_state(self.inputs.world.state()));

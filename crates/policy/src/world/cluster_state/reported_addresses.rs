@@ -8,6 +8,12 @@ use std::sync::Arc;
 use crate::objects::{Pod, PodRef, Text};
 use crate::world::cluster_state::{ClusterState, Touched};
 
+/// Maximum number of addresses that are known to have a holder other than a pod.
+const MAX_ADDRESSES_WITHOUT_POD: usize = 4096;
+/// Number of [`Change::RecheckStarted`](crate::world::Change) after which such an address is unknown
+/// again, unless its node has confirmed it. A pod may then have got the address.
+const MAX_UNCONFIRMED_RECHECKS: u8 = 3;
+
 /// A node's report of which pod has an address in one of its blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodAddressReport {
@@ -15,9 +21,21 @@ pub struct PodAddressReport {
     pub address: IpAddr,
     /// Name of the node.
     pub node: Text,
-    /// The pod that has the address, with its UID if the runtime provided one. `None` if no pod has
-    /// it.
-    pub holder: Option<(PodRef, Option<Text>)>,
+    /// What has the address.
+    pub holder: Holder,
+}
+
+/// What holds an address in the pod CIDR.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Holder {
+    /// A pod, with its UID if the runtime provided one.
+    Pod(PodRef, Option<Text>),
+    /// Something that no selector can match, such as a container or a host.
+    Other,
+    /// Nothing. A new pod may get the address at any time.
+    Unused,
+    /// What held it before. The agent that owns the address is down, so it starts no pods.
+    Unchanged,
 }
 
 /// The addresses of a pod for which its node has reported more than the API server.
@@ -38,6 +56,25 @@ impl NodeReportedAddresses {
 }
 
 impl ClusterState {
+    /// Returns true if it is certain which selectors match an address: it belongs to a pod whose
+    /// labels and namespace are known, or to something other than a pod.
+    pub(crate) fn is_known(&self, address: IpAddr) -> bool {
+        let owner = self.addresses.get(&address).and_then(|holder| holder.owner.as_ref());
+        match (owner, self.lease_at(address)) {
+            (Some(pod), _) => self.namespace_labels(&pod.namespace).is_some(),
+            (None, Some(lease)) => lease.pod.is_none(),
+            (None, None) => {
+                self.overlay.contains_key(&address) || self.without_pod.contains_key(&address)
+            }
+        }
+    }
+
+    /// Returns the addresses that [are known](Self::is_known). Some may occur twice.
+    pub(in crate::world) fn known_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.addresses.keys().chain(self.overlay.keys()).chain(self.without_pod.keys());
+        all.copied().filter(|address| self.is_known(*address))
+    }
+
     /// Records a node's report of which pod has an IP address. It is accepted only for a pod that
     /// the API server has scheduled on that node, because only the API server provides the pod's
     /// labels.
@@ -47,12 +84,27 @@ impl ClusterState {
         touched: &mut Touched,
     ) {
         let PodAddressReport { address, node, holder } = report;
-        let holder = holder.and_then(|(key, uid)| {
-            let pod = self.pod(&key)?;
-            let is_match =
-                pod.node.as_ref() == Some(&node) && uid.is_none_or(|uid| pod.has_uid(&uid));
-            is_match.then_some(key)
-        });
+        let has_changed = match holder {
+            Holder::Other | Holder::Unchanged if self.without_pod.contains_key(&address) => {
+                self.without_pod.insert(address, 0).is_none()
+            }
+            Holder::Unchanged => false,
+            Holder::Other => {
+                self.without_pod.len() < MAX_ADDRESSES_WITHOUT_POD
+                    && self.without_pod.insert(address, 0).is_none()
+            }
+            Holder::Pod(..) | Holder::Unused => self.without_pod.remove(&address).is_some(),
+        };
+        touched.addresses.extend(has_changed.then_some(address));
+        let holder = match holder {
+            Holder::Pod(key, uid) => Some(key).filter(|key| {
+                self.pod(key).is_some_and(|pod| {
+                    pod.node.as_ref() == Some(&node) && uid.is_none_or(|uid| pod.has_uid(&uid))
+                })
+            }),
+            Holder::Other | Holder::Unused => None,
+            Holder::Unchanged => return,
+        };
         let previous =
             self.reported.iter().find(|(_, reported)| reported.from_node.contains(&address));
         let previous = previous.map(|(key, _)| key.clone());
@@ -65,6 +117,15 @@ impl ClusterState {
         if let Some(key) = holder {
             self.update_reported(&key, touched, |addresses| addresses.insert(address));
         }
+    }
+
+    /// Forgets the addresses without a pod that their nodes have not confirmed recently.
+    pub(in crate::world) fn expire_reports(&mut self, touched: &mut Touched) {
+        let expired = self.without_pod.extract_if(.., |_, rechecks| {
+            *rechecks += 1;
+            *rechecks >= MAX_UNCONFIRMED_RECHECKS
+        });
+        touched.addresses.extend(expired.map(|(address, _)| address));
     }
 
     fn update_reported(

@@ -1,6 +1,7 @@
 mod explained;
 mod limits;
 mod own_node;
+mod unknown_peers;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +17,7 @@ const A: &str = "10.32.0.1";
 const B: &str = "10.32.0.2";
 
 fn world(unknown: UnknownPods) -> World {
-    World::new(Settings { unknown, ipv4: true, ipv6: false })
+    World::new(Settings { unknown, own_node: OwnNodePolicy::Enforce, ipv4: true, ipv6: false })
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -494,7 +495,7 @@ fn node_reports_apply_until_the_api_server_has_the_address() {
         put_pod(&pod)
     };
     let report = |node: &str, uid: &str, address: &str| {
-        let holder = Some((PodRef::new("shop", "job"), Some(uid.into())));
+        let holder = Holder::Pod(PodRef::new("shop", "job"), Some(uid.into()));
         Change::PodAddressReport(PodAddressReport {
             address: ip(address),
             node: node.into(),
@@ -512,7 +513,7 @@ fn node_reports_apply_until_the_api_server_has_the_address() {
     assert!(tcp(&world, B, A, 80) && world.node_reported_addresses().eq([ip(B)]));
     // The API server updates the pod, but still reports no address.
     assert!(world.apply(job("")).is_empty());
-    let no_pod = PodAddressReport { address: ip(B), node: "n2".into(), holder: None };
+    let no_pod = PodAddressReport { address: ip(B), node: "n2".into(), holder: Holder::Unused };
     world.apply(Change::PodAddressReport(no_pod.clone()));
     assert!(!tcp(&world, B, A, 80) && world.node_reported_addresses().next().is_none());
     // Now the API server reports the address.

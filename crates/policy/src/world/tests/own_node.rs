@@ -1,5 +1,4 @@
-//! NetworkPolicy does not apply between a pod and its node, or between a pod and itself, but
-//! ClusterNetworkPolicy does.
+//! Connections from a pod to its node, and to itself.
 
 use super::*;
 
@@ -7,7 +6,8 @@ const NODE: &str = "192.0.2.1";
 
 fn to_node(world: &World, port: u16) -> bool {
     let flow = Flow { protocol: Some(Protocol::Tcp), port };
-    let allowed = world.state().verdict_to_node(ip(A), ip(NODE), flow).allowed();
+    let allowed =
+        world.state().verdict_to_node(world.settings.own_node, [ip(A), ip(NODE)], flow).allowed();
     // The explanation agrees with the compiled verdict.
     let (from, to) = ("shop/web".parse().unwrap(), NODE.parse().unwrap());
     let query =
@@ -38,8 +38,24 @@ fn to_all(action: &str, port: u16) -> Value {
 }
 
 #[test]
-fn only_cluster_policies_restrict_traffic_to_the_node() {
+fn egress_rules_cover_the_node() {
     let mut world = shop();
+    let to_kubelet =
+        json!({ "to": [{ "ipBlock": { "cidr": "192.0.2.0/24" } }], "ports": [{ "port": 10250 }] });
+    world.apply(policy("out", json!({ "policyTypes": ["Egress"], "egress": [to_kubelet] })));
+    assert!(!to_node(&world, 22) && to_node(&world, 10250) && to_itself(&world, 80));
+    world.apply(cluster_policy(
+        "Admin",
+        1,
+        json!({ "egress": [to_all("Accept", 53), to_all("Pass", 22)] }),
+    ));
+    assert!(to_node(&world, 53) && !to_node(&world, 22));
+}
+
+#[test]
+fn only_cluster_policies_restrict_traffic_to_an_exempt_node() {
+    let mut world = shop();
+    world.settings.own_node = OwnNodePolicy::Allow;
     let deny_all = || policy("closed", json!({ "policyTypes": ["Ingress", "Egress"] }));
     world.apply(deny_all());
     assert!(to_node(&world, 22) && to_itself(&world, 80) && !tcp(&world, A, B, 80));
@@ -85,7 +101,9 @@ fn an_unknown_pod_is_isolated_where_a_cluster_policy_could_apply() {
         lease("web", None, A),
         policy("out", json!({ "policyTypes": ["Egress"] })),
     ]);
-    assert!(!tcp(&world, A, B, 80) && to_node(&world, 80) && to_itself(&world, 80));
+    assert!(!tcp(&world, A, B, 80) && !to_node(&world, 80) && to_itself(&world, 80));
+    world.settings.own_node = OwnNodePolicy::Allow;
+    assert!(to_node(&world, 80));
     world.apply(cluster_policy("Admin", 1, json!({ "egress": [to_all("Accept", 53)] })));
     assert!(!to_node(&world, 53) && !to_itself(&world, 53));
 }
