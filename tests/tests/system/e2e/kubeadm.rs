@@ -11,8 +11,8 @@ use weft_tests::{Result, manifest};
 
 use super::{CLUSTER_TIMEOUT, agent_log_tails, reachability, workloads};
 
-const DUAL_STACK: &[Family] = &[Family::V4, Family::V6];
-const DUAL_STACK_POD_SUBNET: &str = "10.244.0.0/16,fd00:10:244::/56";
+pub(super) const DUAL_STACK: &[Family] = &[Family::V4, Family::V6];
+pub(super) const DUAL_STACK_POD_SUBNET: &str = "10.244.0.0/16,fd00:10:244::/56";
 
 #[test]
 #[ignore = "needs Kubernetes: make e2e"]

@@ -30,6 +30,7 @@ mod load_balancer;
 mod membership;
 mod misconfiguration;
 mod multicast;
+mod new_pods;
 mod preflight;
 mod queries;
 mod reachability;

@@ -62,6 +62,40 @@ fn a_new_policy_stops_connections_on_the_fast_path() -> Result {
     Ok(())
 }
 
+#[test]
+fn connections_stay_on_the_fast_path_while_pods_come_and_go_elsewhere() -> Result {
+    let lab = PolicyLab::start(|builder| builder.nodes(2))?;
+    for name in ["shop", "jobs"] {
+        lab.api.put(&objects::namespace(name, &[("ns", name)]))?;
+    }
+    let in_namespace = |name| json!({"namespaces": {"matchLabels": {"ns": name}}});
+    let deny = json!([{"action": "Deny", "from": [in_namespace("jobs")]}]);
+    let spec =
+        json!({"tier": "Admin", "priority": 1, "subject": in_namespace("shop"), "ingress": deny});
+    lab.api.put(&objects::cluster_network_policy("tenants", spec))?;
+    let [server, client] = [start_pod(&lab, "server", 1, "a")?, start_pod(&lab, "client", 2, "b")?];
+    lab.converge_on(&[1, 2])?;
+    install_proxy_rules(lab.cluster.node(1), server.address)?;
+    let [from, to] = [&client, &server].map(|pod| Netns::named(&pod.plan.netns));
+    let streams = [SteadyStream::start_in(&from, &to, SocketAddr::new(server.address, 0))?];
+    let (is_done, before) = (AtomicBool::new(false), lab.policy(1)?.table.transactions);
+    std::thread::scope(|scope| {
+        let churn = scope.spawn(|| -> Result {
+            for number in (1..=u8::MAX).cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let pod = objects::pod("jobs", "job").node("elsewhere");
+                lab.api.put(&pod.running(&[[10, 47, 0, number].into()]).build())?;
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            Ok(())
+        });
+        let has_changed = || Ok(lab.policy(1)?.table.transactions > before + 50);
+        let result = wait_until("changes of the sets", WAIT_TIMEOUT, has_changed)
+            .and_then(|_| wait_streams_fast(lab.cluster.node(1), &streams, "changes of the sets"));
+        is_done.store(true, Ordering::Relaxed);
+        churn.join().unwrap().and(result)
+    })
+}
+
 /// Conntrack mistakes the SYN of the next connection for a packet of the one that was reset.
 #[test]
 fn a_port_that_is_reused_after_a_reset_is_subject_to_the_current_policy() -> Result {

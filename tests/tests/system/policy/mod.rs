@@ -6,8 +6,9 @@
 mod cases;
 mod faults;
 mod long_names;
+mod new_pods;
 pub(crate) mod oracle;
-mod own_node;
+pub(crate) mod own_node;
 mod rewrites;
 pub(crate) mod unenforced;
 mod visibility;
@@ -165,7 +166,7 @@ fn relabel(object: &mut Value, key: &str, name: &str, rng: &mut SeededRng) {
 }
 
 /// Deletes a pod and recreates it with other labels, so the policies exist before the pod does.
-/// From the moment its ADD returns, no forbidden connection may pass.
+/// Every verdict must be right before the API server reports the pod's address.
 fn recreate_pod(lab: &mut PolicyLab, rng: &mut SeededRng) -> Result<String> {
     let names: Vec<String> = lab.pods.keys().cloned().collect();
     let name = names[rng.below(names.len())].clone();
@@ -180,9 +181,10 @@ fn recreate_pod(lab: &mut PolicyLab, rng: &mut SeededRng) -> Result<String> {
     }
     let (new, reused) = attach_replacement(lab, namespace, pod, &old, &labels)?;
     let new = lab.add_to_matrix(namespace, pod, new)?;
-    // The other nodes may not know the pod's address yet, but its own node knows its labels.
+    let mut objects = oracle::list_objects(lab)?;
+    oracle::update_pod_status(&mut objects, namespace, pod, &new);
+    oracle::compare_with(lab, &format!("{name} just attached"), &objects)?;
     lab.mark_running(namespace, pod, &new)?;
-    oracle::assert_no_forbidden_traffic(lab, &name, None, &format!("{name} just attached"))?;
     Ok(format!("{name} recreated{}", if reused { " with its old address" } else { "" }))
 }
 

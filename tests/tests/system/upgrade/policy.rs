@@ -1,12 +1,17 @@
 //! Network policy during upgrades and downgrades: denied traffic stays denied, and allowed traffic
 //! stays allowed.
 
+use std::net::TcpStream;
+
 use anyhow::ensure;
 use serde_json::{Value, json};
+use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
 use weft_tests::policy_lab::PolicyLab;
-use weft_tests::{Result, wait_until};
+use weft_tests::stream::SteadyStream;
+use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
+use crate::policy::own_node::{SSH_PORT, can_connect, isolate_pods, listen, wait_for_note};
 use crate::policy::{apply_mixed_policies, oracle};
 use crate::upgrade::common::Versions;
 
@@ -77,5 +82,36 @@ fn policy_is_enforced_across_upgrades_and_downgrades() -> Result {
     matrices += replace_agent(&mut lab, 1, &new)?;
     oracle::check(&mut lab, "upgraded again")?;
     println!("{matrices} matrices of {} cells while agents changed", tally.cells);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs binaries of an earlier version: make test-upgrade"]
+fn a_pod_that_relies_on_its_own_node_keeps_it_until_the_operator_decides() -> Result {
+    let Versions { old, new } = Versions::find()?;
+    let mut lab = PolicyLab::start(|b| b.binaries(&old))?;
+    lab.api.put(&objects::namespace("x", &[]))?;
+    let pod = Netns::named(&lab.add("x", "a", 1, &[])?.plan.netns);
+    isolate_pods(&lab, "x")?;
+    lab.converge()?;
+    let (node, own) = (lab.cluster.node(1).netns(), lab.cluster.node(1).plan.address);
+    let _server = listen(&node, SSH_PORT)?;
+    let connect = || pod.run(|| TcpStream::connect_timeout(&(own, SSH_PORT).into(), WAIT_TIMEOUT));
+    let stream = SteadyStream::start_via(&pod, &node, (own, 8080).into(), (own, 8080).into())?;
+    for version in [&new, &old, &new] {
+        replace_agent(&mut lab, 1, version)?;
+        lab.converge()?;
+        connect()??;
+    }
+    wait_for_note(lab.cluster.node(1), &format!("x/a to {own}:8080 (TCP)"))?;
+    stream.stop()?;
+
+    let variable = ("POLICY_OWN_NODE".to_owned(), "enforce".to_owned());
+    lab.cluster.node_mut(1).spec_mut().env.push(variable);
+    replace_agent(&mut lab, 1, &new)?;
+    ensure!(!can_connect(&pod, own, SSH_PORT)?, "allowed with POLICY_OWN_NODE=enforce");
+    lab.cluster.node_mut(1).spec_mut().env.pop();
+    replace_agent(&mut lab, 1, &new)?;
+    connect()??;
     Ok(())
 }

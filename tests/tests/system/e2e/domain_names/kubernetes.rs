@@ -77,7 +77,7 @@ fn the_example_policy_and_suggested_policies_work_with_the_clusters_dns() -> Res
 }
 
 /// Returns a CustomResourceDefinition for ClusterNetworkPolicy that validates nothing.
-fn definition() -> Value {
+pub(crate) fn definition() -> Value {
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",

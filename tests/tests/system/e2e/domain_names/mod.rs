@@ -1,6 +1,6 @@
 //! Egress policy by DNS name, with the real CoreDNS.
 
 mod enforcement;
-mod kubernetes;
+pub(super) mod kubernetes;
 mod lab;
 mod lifecycle;
