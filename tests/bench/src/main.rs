@@ -8,6 +8,7 @@ mod allocations;
 mod apps;
 mod attach;
 mod check;
+mod churn;
 mod compare;
 mod compile;
 mod datapath;
@@ -28,6 +29,7 @@ usage: bench BENCHMARK [ARGUMENT]...
   apps                            Redis, PostgreSQL and nginx behind Services, compared with plain routes
   attach                          ADD and DEL latency, compared with raw netlink and the reference plugins
   check                           compare `attach`, `datapath` and hot path results with the baseline
+  churn [PODS]                    fast path and memory of a node with policies, while pods come and go
   compare                         ADD, latency and throughput, compared with an earlier version
   compile [PODS] [POLICIES]       time and memory of the policy compiler
   datapath [setups|paths|new]...  latency, throughput and CPU time of traffic, compared with other network setups
@@ -53,6 +55,7 @@ fn main() -> Result<ExitCode> {
         Some("apps") => apps::run(),
         Some("attach") => attach::run(),
         Some("check") => return check::run(),
+        Some("churn") => churn::run(&rest),
         Some("compare") => compare::run(),
         Some("compile") => compile::run(&rest),
         Some("datapath") => datapath::run(&rest),

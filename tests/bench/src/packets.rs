@@ -269,7 +269,7 @@ fn median_rtt_us(to: SocketAddr) -> Result<f64> {
     Ok(percentile(&times, 50).as_secs_f64() * 1e6)
 }
 
-fn agent_rss_kib(lab: &PolicyLab) -> Result<u64> {
+pub(crate) fn agent_rss_kib(lab: &PolicyLab) -> Result<u64> {
     lab.cluster.node(2).agent()?.rss_kib().context("cannot read the RSS of n2's agent")
 }
 
