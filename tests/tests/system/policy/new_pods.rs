@@ -94,7 +94,7 @@ fn deny_jobs(lab: &PolicyLab) -> Result {
 }
 
 #[test]
-fn a_permitted_first_packet_is_neither_lost_nor_counted_as_denied() -> Result {
+fn a_permitted_new_pod_is_neither_dropped_nor_counted_as_denied() -> Result {
     let (lab, server) = start_lab()?;
     let jobs = json!([{ "namespaceSelector": in_namespace("jobs") }]);
     let spec =
