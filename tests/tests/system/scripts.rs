@@ -266,8 +266,9 @@ fn a_failed_download_of_an_engine_leaves_no_partial_installation() -> Result {
 #[test]
 fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
     for (release, legacy_status, expected) in [
-        ("6.19.0", 0, ""),
-        ("6.18.0", 0, "outside_the_linear_data"),
+        ("7.3.0", 0, ""),
+        ("6.19.0", 0, "verifier_budget::the_first_packet"),
+        ("6.18.0", 0, "outside_the_linear_data verifier_budget::the_first_packet"),
         ("6.12.9-amd64", 0, "outside_the_linear_data verifier_budget::"),
         ("6.6.0", 0, "outside_the_linear_data verifier_budget::"),
         (

@@ -61,7 +61,11 @@ fn assert_within_budget(config: Config, budget: &Budget) {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_default_programs_are_within_their_budget() {
-    assert_within_budget(CONFIG, &Budget { programs: 10, per_program: 2_000, total: 10_000 });
+    // The verifier of Linux 6.18 processes more instructions of the same programs.
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let (per_program, total) =
+        if release.starts_with("6.") { (2_300, 11_500) } else { (2_000, 10_000) };
+    assert_within_budget(CONFIG, &Budget { programs: 10, per_program, total });
 }
 
 #[test]
