@@ -1,5 +1,6 @@
 //! `agent lab --failover` and `power-off`: cut off the owner of a LoadBalancer IP while clients are connected.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -64,6 +65,7 @@ impl Lab {
         let frontend = load_balancer::frontend(&self.plan);
         retry("the Service got no owner", || self.find_owner(None))?;
         retry("the Service is unreachable", || self.probe_service())?;
+        retry("the Service uses the pods of only one node", || self.probe_several_nodes())?;
         let connect = |_| EchoClient::connect(&self.underlay(), frontend, CONNECT_TIMEOUT);
         let clients: Result<Vec<_>> = (0..CONNECTION_COUNT).map(connect).collect();
         let clients = clients.with_context(|| format!("cannot connect to {frontend}"))?;
@@ -160,6 +162,18 @@ impl Lab {
             )?;
         }
         Ok(Instant::now())
+    }
+
+    /// Fails unless new connections reach pods on more than one node. A new owner serves from its own
+    /// pods until it has heard from the other nodes.
+    fn probe_several_nodes(&self) -> Result<()> {
+        let (frontend, mut nodes) = (load_balancer::frontend(&self.plan), BTreeSet::new());
+        for _ in 0..PROBE_COUNT {
+            let client = EchoClient::connect(&self.underlay(), frontend, PROBE_TIMEOUT)?;
+            nodes.extend(self.pods.get(client.server_id).map(|pod| &pod.node));
+        }
+        ensure!(nodes.len() > 1, "all connections lead to {nodes:?}");
+        Ok(())
     }
 
     /// Waits for the replies to the requests that were sent after the power cut of node `failed`.
