@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use weft_proto::id::{ClusterId, NodeId};
 
-use super::succession::NodeAgent;
 use super::{ApiPermission, Kube, KubeError};
 use weft_host::rate_limit::is_same_message;
 
@@ -137,7 +136,7 @@ impl Node {
 
     /// Returns the ID of the agent that has last annotated the Node.
     pub fn agent_id(&self) -> Option<NodeId> {
-        NodeAgent::of(&self.metadata).id
+        agent_id(&self.metadata)
     }
 
     /// Returns true if the Node's `Ready` condition is true.
@@ -252,7 +251,12 @@ fn condition_json(status: &str, reason: &str, message: &str, since: Option<&str>
     condition
 }
 
-const GET: ApiPermission = ApiPermission::cluster("get", "nodes");
+/// Returns the ID of the agent that has last annotated the Node with this metadata.
+pub(crate) fn agent_id(node: &ObjectMeta) -> Option<NodeId> {
+    node.annotations.as_ref()?.get(NODE_ID)?.parse().ok()
+}
+
+pub(crate) const GET: ApiPermission = ApiPermission::cluster("get", "nodes");
 const PATCH: ApiPermission = ApiPermission::cluster("patch", "nodes/status");
 
 impl Kube {
@@ -278,17 +282,6 @@ impl Kube {
         let nodes: Api<Node> = Api::all(self.client());
         match self.request(GET, nodes.get(name)).await {
             Ok(node) => Ok(Some(node)),
-            Err(KubeError::NotFound(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Returns the agent of the named Node, or `None` if the Node does not exist. Bypasses the API
-    /// server's cache.
-    pub async fn node_agent(&self, name: &str) -> Result<Option<NodeAgent>, KubeError> {
-        let nodes: Api<Node> = Api::all(self.client());
-        match self.request(GET, nodes.get_metadata(name)).await {
-            Ok(node) => Ok(Some(NodeAgent::of(&node.metadata))),
             Err(KubeError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 
 use super::departed::Nodes;
-use super::node::Node;
+use super::node::{GET, Node};
 use super::succession::NodeAgent;
 use super::watch::{Collection, Outcome, Update, Watched, list_and_watch};
 use super::{ApiPermission, Kube, KubeError, timing};
@@ -185,6 +185,17 @@ fn apply(nodes: &mut Nodes, pending: &mut Nodes, update: Update<WatchedNode>) {
 }
 
 impl Kube {
+    /// Returns the agent of the named Node, or `None` if the Node does not exist. Bypasses the API
+    /// server's cache.
+    pub async fn node_agent(&self, name: &str) -> Result<Option<NodeAgent>, KubeError> {
+        let nodes: Api<Node> = Api::all(self.client());
+        match self.request(GET, nodes.get_metadata(name)).await {
+            Ok(node) => Ok(Some(NodeAgent::of(&node.metadata))),
+            Err(KubeError::NotFound(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Keeps `nodes` up to date, forever: lists the Nodes in pages, then watches them. If the
     /// connection breaks, resumes from the last position with exponential backoff.
     pub async fn watch_nodes(&self, nodes: &Mutex<Nodes>) {

@@ -11,7 +11,7 @@ use kube::core::ObjectMeta;
 use weft_proto::id::NodeId;
 
 use super::contacts;
-use super::node::{NODE_ID, UNDERLAY};
+use super::node::{UNDERLAY, agent_id};
 
 /// A member of the weft cluster, as listed in the ledger.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,11 +43,9 @@ impl NodeAgent {
 
     /// Reads a Node's annotations. Malformed ones are treated as absent.
     pub(crate) fn of(node: &ObjectMeta) -> Self {
-        let annotation = |key: &str| node.annotations.as_ref()?.get(key);
-        Self {
-            id: annotation(NODE_ID).and_then(|id| id.parse().ok()),
-            contact: annotation(UNDERLAY).and_then(|all| contacts::parse(all).into_iter().next()),
-        }
+        let addresses = node.annotations.as_ref().and_then(|all| all.get(UNDERLAY));
+        let contact = addresses.and_then(|all| contacts::parse(all).into_iter().next());
+        Self { id: agent_id(node), contact }
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::nft::layout::{EXEMPT, LOG_PREFIX, STRAY};
+use super::nft::log::{EXEMPT, LOG_PREFIX, STRAY};
 use crate::state::Direction;
 use weft_host::rate_limit::TokenBucket;
 use weft_netlink::codec::{attr, be16, ip, text};
@@ -16,7 +16,7 @@ pub enum Cause {
     Policy(Direction),
     /// It is a TCP packet that neither opens a connection nor belongs to a known one.
     Stray,
-    /// It has passed, because it goes to the pod's own node and `POLICY_OWN_NODE` allows that.
+    /// It has passed, because it goes to the pod's own node and `POLICY_OWN_NODE` is off.
     Exempt,
     /// No rule of the node firewall allows it. In audit mode, it has passed.
     NodeFirewall { is_audit: bool },

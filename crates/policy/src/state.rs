@@ -117,6 +117,11 @@ pub enum Direction {
     Egress,
 }
 
+impl Direction {
+    /// Both directions, in the order in which a connection passes them.
+    pub(crate) const BOTH: [Self; 2] = [Self::Egress, Self::Ingress];
+}
+
 /// The peers that a rule matches: sources in an ingress chain, destinations in an egress chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Peers {

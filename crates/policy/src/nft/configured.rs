@@ -18,8 +18,8 @@ use weft_proto::Family;
 use weft_proto::settings::OwnNodePolicy;
 
 use super::dispatch::{dispatch_rule, peer_end};
-use super::elements::{direction_name, name, to_node_set_name};
-use super::layout::{DIRECTIONS, EXEMPT, deny_name, log_rule};
+use super::elements::{deny_name, direction_name, name, to_node_set_name};
+use super::log::{EXEMPT, log_rule};
 use super::model::{Edit, Observed};
 use super::one_way_flows;
 use crate::state::{Direction, Slot};
@@ -87,7 +87,7 @@ impl TableSettings<'_> {
         let mut chains = vec![ChainSpec::new(TO_NODE_CHAIN, to_node_rules(self.own_node))];
         chains.extend(self.keeps_established.then(one_way_flows::keeping_chain));
         for family in Family::ALL {
-            for direction in DIRECTIONS {
+            for direction in Direction::BOTH {
                 let deny = deny_name(direction, family);
                 let unknown = self.match_pod_peers(direction, family).map(|rule| rule.goto(&deny));
                 chains.push(ChainSpec::new(&unknown_name(direction, family), unknown));

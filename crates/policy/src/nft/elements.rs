@@ -129,6 +129,11 @@ pub(crate) fn denied_port_set() -> Shape {
     }
 }
 
+/// Returns the name of the chain that holds, counts, logs and drops a packet.
+pub(crate) fn deny_name(direction: Direction, family: Family) -> String {
+    name(&format!("deny-{}", direction_name(direction)), family)
+}
+
 /// Returns the nftables type and flags of a dynamic set that has one log rate limiter per source
 /// address.
 pub(crate) fn rate_limit_set(family: Family) -> Shape {

@@ -30,10 +30,11 @@ use super::dispatch::{
     address_registers, dispatch_rule, load_pod_address, match_hairpin, peer_end,
 };
 use super::elements::{
-    address_key, address_set, chain_name, counter_set, denied_port_set, direction_name,
+    address_key, address_set, chain_name, counter_set, denied_port_set, deny_name, direction_name,
     hairpin_set_name, keys, map_name, name, pair_key, pair_set, port_keys, port_range_set,
     protocol_key, protocol_set, rate_limit_set, set_name, shape, to_node_set_name, verdict_map,
 };
+use super::log::{EXEMPT, STRAY, log_rule, source_log_limit};
 use super::model::{Desired, Elements, Key, Set, Shape};
 use super::{ended_flows, one_way_flows};
 use crate::state::{
@@ -43,7 +44,6 @@ use crate::state::{
 use weft_netlink::uapi::{NF_ACCEPT, NF_DROP, NFT_GOTO, NFT_JUMP, NFT_RETURN};
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::{End, REG, Rule};
-use weft_nftables::layout::signals::DENIAL_LOG_GROUP;
 
 /// Name of the set that counts denied packets by protocol and port.
 pub(crate) const DENIED_PORTS_SET: &str = "refused-by-port";
@@ -52,26 +52,6 @@ const TRACKING_CHAIN: &str = "tracking";
 const HAIRPIN_CHAIN: &str = "to-itself";
 const PROTOCOLS_SET: &str = "protocols";
 const PROTOCOLS_WITH_PORTS: [u8; 3] = [6, 17, 132];
-const LOGS_PER_SECOND: u64 = 50;
-const LOG_BURST: u32 = 100;
-/// Log rate per second and burst for one source. One packet is enough for the agent to look up the
-/// source's pod.
-const SOURCE_LOG_LIMIT: (u64, u32) = (1, 2);
-/// Log rate per second and burst for one source's egress denials. It is higher than
-/// [`SOURCE_LOG_LIMIT`], because a pod may try many destinations, and the agent looks up each of
-/// them.
-const EGRESS_SOURCE_LOG_LIMIT: (u64, u32) = (5, 10);
-/// Number of bytes that are logged per packet: enough for the network and transport headers.
-const LOG_SNAPLEN: u32 = 128;
-
-/// Start of every NFLOG prefix. It is followed by [`direction_name`], [`STRAY`] or [`EXEMPT`].
-pub(crate) const LOG_PREFIX: &str = "weft-policy ";
-/// End of the NFLOG prefix for dropped TCP packets that belong to no known connection.
-pub(crate) const STRAY: &str = "stray";
-/// End of the NFLOG prefix for accepted connections to this node, to which NetworkPolicy did not apply.
-pub(crate) const EXEMPT: &str = "exempt";
-
-pub(super) const DIRECTIONS: [Direction; 2] = [Direction::Egress, Direction::Ingress];
 
 /// A set of address families.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,15 +87,6 @@ impl Families {
 /// Returns the name of the set of local addresses that counts denied packets in a direction.
 pub(crate) fn denied_set_name(direction: Direction, family: Family) -> String {
     name(&format!("refused-{}", direction_name(direction)), family)
-}
-
-/// Returns the name of the set of per-source rate limiters for a log prefix, and their limit. An
-/// element keeps the limit of the rule that added it, so each limit needs its own set.
-fn source_log_limit(family: Family, what: &str) -> (String, (u64, u32)) {
-    match what {
-        "out" | EXEMPT => (name(&format!("logged-{what}"), family), EGRESS_SOURCE_LOG_LIMIT),
-        _ => (name("logged", family), SOURCE_LOG_LIMIT),
-    }
 }
 
 /// Returns the nftables set elements that every pod address under policy needs: one that detects
@@ -164,7 +135,7 @@ pub(crate) fn fixed_layout() -> Desired {
         for name in log_limits.into_iter().chain([hold_limit_set_name(family)]) {
             set(name, rate_limit_set(family), Elements::new());
         }
-        for direction in DIRECTIONS {
+        for direction in Direction::BOTH {
             set(denied_set_name(direction, family), counter_set(family), Elements::new());
         }
         for slot in Slot::ALL {
@@ -191,7 +162,7 @@ pub(crate) fn fixed_layout() -> Desired {
             [Slot::ClusterEgress, Slot::ClusterIngress].map(|slot| dispatch_rule(slot, family));
         chain(name(HAIRPIN_CHAIN, family), both.into());
         chain(name(STRAY, family), stray_rules(family));
-        for direction in DIRECTIONS {
+        for direction in Direction::BOTH {
             let count = load_pod_address(Rule::default().family(family), direction, family).lookup(
                 &denied_set_name(direction, family),
                 REG,
@@ -225,25 +196,11 @@ pub(crate) fn fixed_layout() -> Desired {
     out
 }
 
-/// Extends a rule for one family to log the packet. The per-source limit comes before the global one,
-/// so that a flooding source cannot hide the denials of others.
-pub(super) fn log_rule(rule: Rule, family: Family, what: &str) -> Rule {
-    let (set, (per_second, burst)) = source_log_limit(family, what);
-    rule.load_address(End::Source, family, REG)
-        .limit_per_key(&set, REG, per_second, burst)
-        .limit(LOGS_PER_SECOND, LOG_BURST)
-        .log(&format!("{LOG_PREFIX}{what}"), DENIAL_LOG_GROUP, LOG_SNAPLEN)
-}
-
 /// Returns the rule that resets a peer that continues a terminated connection, so that the peer can
 /// reconnect. Without a reset, it would retransmit for 15 minutes. Packets that conntrack considers
 /// invalid get no reset, because they may be late packets of a healthy connection.
 pub(crate) fn reset_rule() -> Rule {
     Rule::default().ct_new().reject_with_reset()
-}
-
-pub(crate) fn deny_name(direction: Direction, family: Family) -> String {
-    name(&format!("deny-{}", direction_name(direction)), family)
 }
 
 fn judge_rules(family: Family) -> Vec<Rule> {
@@ -260,7 +217,7 @@ fn stray_rules(family: Family) -> Vec<Rule> {
             .lookup(&denied_set_name(direction, family), REG, None)
             .verdict(NFT_GOTO, Some("refuse-stray"))
     };
-    DIRECTIONS.map(deny).into()
+    Direction::BOTH.map(deny).into()
 }
 
 /// Looks up the kind of a set that a rule refers to.

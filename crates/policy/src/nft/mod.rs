@@ -14,6 +14,7 @@ pub(crate) mod elements;
 pub(crate) mod ended_flows;
 pub mod kernel;
 pub(crate) mod layout;
+pub(crate) mod log;
 pub(crate) mod model;
 pub(crate) mod multicast;
 pub(crate) mod one_way_flows;

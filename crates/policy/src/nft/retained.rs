@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use weft_proto::Family;
 
 use super::base_chains::update_base_chains;
-use super::elements::{key_address, map_name};
-use super::layout::{deny_name, elements_for, fixed_layout, insert_elements, membership};
+use super::elements::{deny_name, key_address, map_name};
+use super::layout::{elements_for, fixed_layout, insert_elements, membership};
 use super::model::{BASE_CHAINS, Desired, Edit, Key, Observed, Set, diff};
 use crate::state::Slot;
 
