@@ -518,8 +518,8 @@ fn read_config(r: &mut Reader<'_>) -> Config {
             "POLICY_OWN_NODE",
             [
                 ("auto", None),
-                ("enforce", Some(OwnNodePolicy::Enforce)),
-                ("allow", Some(OwnNodePolicy::Allow)),
+                ("on", Some(OwnNodePolicy::Enforce)),
+                ("off", Some(OwnNodePolicy::Allow)),
             ],
         ),
         policy_established_drop: r.keyword("POLICY_ESTABLISHED", [("drop", true), ("keep", false)]),

@@ -60,7 +60,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ("PASSWORD_FILE", &["/no/such", "relative", "/empty"]),
     ("EXPECT_NPC", &["2", "maybe"]),
     ("POLICY_UNKNOWN", &["denied", "1"]),
-    ("POLICY_OWN_NODE", &["deny", "1"]),
+    ("POLICY_OWN_NODE", &["deny", "2"]),
     ("POLICY_ESTABLISHED", &["kept", "0"]),
     ("EXPOSE_IP", &["x", "192.168.1.1", "10.32.0.1/33", "224.0.0.1/8", "0.0.0.0/8"]),
     ("METRICS_ADDR", &["x", "6782", "0.0.0.0", "host:6782", ":0", "0.0.0.0:0", ":x"]),

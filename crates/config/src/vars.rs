@@ -221,11 +221,11 @@ pub const VARS: &[Var] = &[
             "how to treat a pod's traffic while its labels are unknown, if any policy could apply",
         )
         .details("`deny` isolates the pod, and `allow` leaves it open."),
-    Var::new(POLICY, "POLICY_OWN_NODE", "auto", "auto, enforce or allow")
-        .words(&["auto", "enforce", "allow"])
-        .example("enforce")
+    Var::new(POLICY, "POLICY_OWN_NODE", "auto", "auto, on or off")
+        .words(&["auto", "on", "off"])
+        .example("on")
         .help("whether a NetworkPolicy's egress rules apply to the pod's own node")
-        .details("`auto` means `allow` in a cluster that version 0.3.0 or earlier has created, and otherwise `enforce`."),
+        .details("`auto` means `off` in a cluster that version 0.3.0 or earlier has created, and otherwise `on`."),
     Var::new(POLICY, "POLICY_ESTABLISHED", "drop", "drop or keep")
         .words(&["drop", "keep"])
         .example("keep")

@@ -1,4 +1,4 @@
-//! Remembers the connections from pods to this node that only `POLICY_OWN_NODE=allow` lets pass.
+//! Remembers the connections from pods to this node that only `POLICY_OWN_NODE=off` lets pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -72,7 +72,7 @@ impl ExemptConnections {
                     join_first(all.iter(), MAX_NAMED_CONNECTIONS)
                 ),
                 "allow the connections that these pods need in their NetworkPolicies, and then set \
-                 POLICY_OWN_NODE=enforce",
+                 POLICY_OWN_NODE=on",
             )
         })
     }

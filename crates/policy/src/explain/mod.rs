@@ -50,7 +50,7 @@ pub enum Reason {
     /// decides.
     Itself,
     /// The connection is between a pod and its own node, and no rule applies in this direction. Only
-    /// the pod's egress rules can, and those of NetworkPolicies only with `POLICY_OWN_NODE=enforce`.
+    /// the pod's egress rules can, and those of NetworkPolicies only with `POLICY_OWN_NODE=on`.
     OwnNode,
     /// The endpoint is not a known pod, so no policy applies to it.
     NoPod,

@@ -166,7 +166,7 @@ pub(crate) fn wait_for_note(node: &Node, connection: &str) -> Result {
 
 #[test]
 fn an_exempt_node_notes_the_connections_that_it_would_deny() -> Result {
-    let fixture = Fixture::new("allow")?;
+    let fixture = Fixture::new("off")?;
     let (own, node) = (fixture.nodes[0][0], fixture.lab.cluster.node(1));
     let _open = fixture.pod.run(|| TcpStream::connect((own, DNS_PORT)))??;
     isolate_pods(&fixture.lab, "x")?;

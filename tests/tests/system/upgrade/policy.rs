@@ -106,10 +106,10 @@ fn a_pod_that_relies_on_its_own_node_keeps_it_until_the_operator_decides() -> Re
     wait_for_note(lab.cluster.node(1), &format!("x/a to {own}:8080 (TCP)"))?;
     stream.stop()?;
 
-    let variable = ("POLICY_OWN_NODE".to_owned(), "enforce".to_owned());
+    let variable = ("POLICY_OWN_NODE".to_owned(), "on".to_owned());
     lab.cluster.node_mut(1).spec_mut().env.push(variable);
     replace_agent(&mut lab, 1, &new)?;
-    ensure!(!can_connect(&pod, own, SSH_PORT)?, "allowed with POLICY_OWN_NODE=enforce");
+    ensure!(!can_connect(&pod, own, SSH_PORT)?, "allowed with POLICY_OWN_NODE=on");
     lab.cluster.node_mut(1).spec_mut().env.pop();
     replace_agent(&mut lab, 1, &new)?;
     connect()??;
