@@ -35,6 +35,7 @@ const CONNTRACK_SYSCTLS: [&str; 4] = [
     "net.netfilter.nf_conntrack_tcp_be_liberal",
     "net.netfilter.nf_conntrack_acct",
     "net.netfilter.nf_conntrack_timestamp",
+    // Only versions up to 0.3.0 set this one.
     "net.netfilter.nf_conntrack_tcp_ignore_invalid_rst",
 ];
 

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::error::Error;
+use std::ffi::CStr;
 use std::fmt::Write;
 use std::path::Path;
 
@@ -23,8 +24,8 @@ fn main() -> Result<()> {
         return Err("the eBPF objects need a little-endian target".into());
     }
     let mut out = format!("const CONSTANTS: u32 = {CONSTANTS};\n");
+    println!("cargo:rerun-if-changed=c");
     for name in ["fastpath", "first_packet"] {
-        println!("cargo:rerun-if-changed=c/{name}.o");
         let items = convert(Object::parse(&std::fs::read(format!("c/{name}.o"))?)?)?;
         writeln!(out, "pub(crate) mod {name} {{ use super::*; {items} }}")?;
     }
@@ -44,7 +45,8 @@ fn convert(mut object: Object) -> Result<String> {
     let features = BtfFeatures::new(true, true, true, false, false, false, false, false);
     let btf = object.fixup_and_sanitize_btf(&features)?.ok_or("the object has no BTF")?;
 
-    let mut out = format!("pub(crate) const BTF: &[u8] = &{:?};\n", btf.to_bytes());
+    let btf_bytes = btf.to_bytes();
+    let mut out = format!("pub(crate) const BTF: &[u8] = &{btf_bytes:?};\n");
     // The programs access the state as a global variable, which needs no lookup.
     let [key_type, _] = btf_types(&maps["flows_v4"])?;
     let state_types = [key_type, btf.id_by_type_name_kind("state", BtfKind::Struct)?];
@@ -56,7 +58,7 @@ fn convert(mut object: Object) -> Result<String> {
     }
     writeln!(out, "pub(crate) const SHARED: SharedMaps = SharedMaps {{ {shared} }};")?;
     for family in ["v4", "v6"] {
-        let fields = |names: &[&str]| struct_fields(&object, &maps, family, names);
+        let fields = |names: &[&str]| struct_fields(&object, &maps, &btf_bytes, family, names);
         let (constant, common) =
             (family.to_uppercase(), fields(&["flows", "records"])? + &fields(&PROGRAMS)?);
         writeln!(
@@ -78,6 +80,7 @@ fn convert(mut object: Object) -> Result<String> {
 fn struct_fields(
     object: &Object,
     maps: &HashMap<String, Map>,
+    btf: &[u8],
     family: &str,
     names: &[&str],
 ) -> Result<String> {
@@ -89,7 +92,7 @@ fn struct_fields(
         } else {
             let function = &object.functions[&object.programs[&symbol].function_key()];
             check_constant_loads(function)?;
-            writeln!(out, "{name}: {},", program_spec(function))?;
+            writeln!(out, "{name}: {},", program_spec(function, btf)?)?;
         }
     }
     Ok(out)
@@ -128,11 +131,11 @@ fn check_constant_loads(function: &Function) -> Result<()> {
     Ok(())
 }
 
-fn program_spec(function: &Function) -> String {
+fn program_spec(function: &Function, btf: &[u8]) -> Result<String> {
     let code: Vec<_> = function.instructions.iter().map(encode_instruction).collect();
     let btf_type = function.func_info.func_info[0].type_id;
-    let line_info = encode_line_info(&function.line_info.line_info);
-    format!("ProgramSpec {{ code: &{code:?}, btf_type: {btf_type}, line_info: &{line_info:?} }}")
+    let lines = source_lines(&function.line_info.line_info, btf)?;
+    Ok(format!("ProgramSpec {{ code: &{code:?}, btf_type: {btf_type}, lines: &[{lines}] }}"))
 }
 
 fn encode_instruction(instruction: &bpf_insn) -> Vec<u8> {
@@ -140,11 +143,28 @@ fn encode_instruction(instruction: &bpf_insn) -> Vec<u8> {
     [&head[..], &instruction.off.to_le_bytes(), &instruction.imm.to_le_bytes()].concat()
 }
 
-/// Encodes one record per source line. A record per expression would not fit in a bundle.
-fn encode_line_info(records: &[bpf_line_info]) -> Vec<u8> {
-    let line = |record: &bpf_line_info| record.line_col >> 10;
-    let mut records: Vec<_> = records.iter().filter(|record| line(record) != 0).collect();
-    records.dedup_by_key(|record| (record.file_name_off, line(record)));
-    let fields = |it: &bpf_line_info| [it.insn_off, it.file_name_off, it.line_off, it.line_col];
-    records.into_iter().flat_map(fields).flat_map(u32::to_le_bytes).collect()
+/// Returns one `SourceLine` for each line. A record per expression would not fit in a bundle.
+fn source_lines(records: &[bpf_line_info], btf: &[u8]) -> Result<String> {
+    let number = |record: &bpf_line_info| (record.line_col >> 10) as usize;
+    let mut records: Vec<_> = records.iter().filter(|record| number(record) != 0).collect();
+    records.dedup_by_key(|record| (record.file_name_off, number(record)));
+    let mut out = String::new();
+    for record @ bpf_line_info { insn_off, file_name_off, line_col, .. } in records {
+        let path = Path::new("c").join(btf_string(btf, *file_name_off)?);
+        let source = std::fs::read_to_string(&path)?;
+        let text = source.lines().nth(number(record) - 1).unwrap_or_default().trim();
+        write!(
+            out,
+            "SourceLine {{ instruction: {insn_off}, file_name: {file_name_off}, \
+             position: {line_col}, text: {text:?} }},"
+        )?;
+    }
+    Ok(out)
+}
+
+fn btf_string(btf: &[u8], offset: u32) -> Result<&str> {
+    // The header has its own length, and the offset of the strings after it.
+    let field = |at: usize| btf[at..at + 4].try_into().map(u32::from_le_bytes);
+    let start = field(4)? + field(16)? + offset;
+    Ok(CStr::from_bytes_until_nul(&btf[start as usize..])?.to_str()?)
 }

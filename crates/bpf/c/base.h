@@ -122,3 +122,14 @@ static __always_inline void keep_on_stack(void *object)
 {
     asm volatile("" : : "r"(object) : "memory");
 }
+
+// Looks up an element of an array map.
+//
+// The key fills a whole stack slot. After a smaller write, the verifier compares what the slot held
+// before, and so follows the rest of the program once for each earlier use of the slot.
+static __always_inline void *lookup_array(void *map, __u32 index)
+{
+    __u64 key = index;
+
+    return bpf_map_lookup_elem(map, &key);
+}

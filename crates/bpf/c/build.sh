@@ -20,7 +20,8 @@ compile() { # NAME
         clang-19 "${flags[@]}" -DIPV6=$ipv6 -emit-llvm -c "$1.c" -o "$work/$ipv6.bc"
     done
     llvm-link-19 "$work/0.bc" "$work/1.bc" -o "$work/$1.bc"
-    clang-19 "${target[@]}" -Xclang -disable-llvm-passes -c "$work/$1.bc" -o "$work/$1.o"
+    # There, clang does not find the sources, so the BTF has no copy of their lines. build.rs reads them.
+    (cd "$work" && clang-19 "${target[@]}" -Xclang -disable-llvm-passes -c "$1.bc" -o "$1.o")
     # Removes DWARF, and keeps BTF.
     llvm-strip-19 --strip-debug "$work/$1.o"
 }

@@ -25,10 +25,9 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     if (!may_decapsulate(skb, headers, peer, *last_tag) ||
         !parse_frame(skb, frame, tunnel_ifindex, &flow.key, &tcp_flags))
         return queue_for_device(skb, last_tag);
-    __u64 key_hash = hash_key(&flow.key);
-    struct flow_entry *entry = tcp_flags ? NULL : find_entry(&flow.key, key_hash);
-    if (!entry || !read_flow(entry, key_hash, &flow, &now) || flow.next_hop != NEXT_HOP_POD ||
-        hop_limit(frame) <= 1 || queue_of(*last_tag) != QUEUE_NONE)
+    struct flow_entry *entry = tcp_flags ? NULL : find_valid_flow(skb, frame, &flow, &now);
+    if (!entry || flow.next_hop != NEXT_HOP_POD || hop_limit(frame) <= 1 ||
+        queue_of(*last_tag) != QUEUE_NONE)
         return decapsulate_to_backlog(skb, frame, tunnel_ifindex, last_tag);
     if (!remove_outer_headers(skb))
         return queue_for_device(skb, last_tag);

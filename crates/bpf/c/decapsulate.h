@@ -5,7 +5,7 @@
 // addresses must just have passed both, and this node must be sending to that peer unencrypted.
 #pragma once
 
-#include "receive_queues.h"
+#include "forward.h"
 
 // Maximum time since a packet to a peer was last seen leaving on the uplink. Beyond that, the
 // peer's packets are not decapsulated in eBPF.

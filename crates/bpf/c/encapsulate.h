@@ -49,22 +49,21 @@ static __always_inline void write_outer_headers(struct __sk_buff *skb, const str
     // The packet needs a random ID, because a router may have to fragment it.
     __be16 id = bpf_get_prandom_u32();
 
+    // Fill whole stack slots first. See lookup_array().
+    __builtin_memset(&head, 0, sizeof(head));
+    keep_on_stack(&head);
     __builtin_memcpy(&outer->macs, __builtin_assume_aligned(&learned->macs, 2), sizeof(head.macs));
     outer->h_proto = bpf_htons(ETH_P_IP);
     *(__u8 *)&outer->ip = IP_VERSION_4_IHL_5;
-    outer->ip.tos = 0;
     outer->ip.tot_len = length_from(skb, ETH_HLEN);
     outer->ip.id = id;
-    outer->ip.frag_off = 0;
     outer->ip.ttl = CONFIG(tunnel_ttl);
     outer->ip.protocol = IPPROTO_UDP;
-    outer->ip.check = 0;
     outer->ip.saddr = learned->saddr;
     outer->ip.daddr = learned->daddr;
     outer->udp.source = sport;
     outer->udp.dest = bpf_htons(CONFIG(vxlan_port));
     outer->udp.len = length_from(skb, offsetof(struct outer_headers, udp));
-    outer->udp.check = 0;
     outer->vx_flags = bpf_htonl(VXLAN_HF_VNI);
     outer->vx_vni = vni_field();
     copy32(&head.macs, inner_macs, sizeof(head.macs));

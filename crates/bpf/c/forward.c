@@ -13,7 +13,9 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
     record_tunnel_arrival(skb);
     if (!parse_frame(skb, frame, skb->ifindex, &flow.key, &tcp_flags))
         return pass_without_arrival();
-    struct flow_entry *entry = find_valid_flow(&flow, hash_key(&flow.key), tcp_flags, &now);
+    if (tcp_flags && end_flow(skb, frame, &flow.key, tcp_flags))
+        return pass_without_arrival();
+    struct flow_entry *entry = tcp_flags ? NULL : find_valid_flow(skb, frame, &flow, &now);
     if (!entry || !may_forward_busy(skb, frame, entry, &flow))
         return pass_with_arrival(skb, frame, &flow.key);
     if (!count_and_rewrite(skb, frame, entry, &flow))

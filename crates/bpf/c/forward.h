@@ -3,6 +3,7 @@
 
 #include "encapsulate.h"
 #include "receive_queues.h"
+#include "resets.h"
 
 // Packets above the MTU of the tunnel, or of the pods, take the slow path, which fragments them or
 // replies with ICMP "too big". (The bpf_check_mtu helper is only for GPL programs.)
@@ -92,23 +93,18 @@ static __always_inline int pass_without_arrival(void)
     return TC_ACT_UNSPEC;
 }
 
-// Returns the valid entry for the packet whose key is in `flow`, or NULL. Copies the entry to
-// `flow`, and reads the clock.
-static __always_inline struct flow_entry *find_valid_flow(struct flow *flow, __u64 key_hash,
-                                                          __u8 tcp_flags, __u64 *now)
+// Returns the valid entry for a packet without SYN, FIN and RST whose key is in `flow`, or NULL.
+// Copies the entry to `flow`, and reads the clock.
+static __always_inline struct flow_entry *find_valid_flow(const struct __sk_buff *skb,
+                                                          const struct frame *frame,
+                                                          struct flow *flow, __u64 *now)
 {
+    __u64 key_hash = hash_key(&flow->key);
     struct flow_entry *entry = find_entry(&flow->key, key_hash);
 
     if (!entry)
         return NULL;
-    // On SYN, FIN or RST, invalidate the entry: the next connection with these ports may have
-    // another destination, or be denied.
-    if (tcp_flags) {
-        entry->flow.learned_at = 0;
-        if (tcp_flags & TCPHDR_SYN)
-            entry->bytes = 0;
-        return NULL;
-    }
+    track_sequence(skb, frame, entry);
     return read_flow(entry, key_hash, flow, now) ? entry : NULL;
 }
 

@@ -1,6 +1,7 @@
 // Learns flows from the packets that leave the slow path.
 #pragma once
 
+#include "resets.h"
 #include "tunnel.h"
 
 // The kind of device on which a learning program runs.
@@ -60,8 +61,8 @@ static __always_inline enum next_hop read_tunnel_key(struct __sk_buff *skb, stru
 
 // Stores a flow in the table, unless another flow has recently been learned in its slot.
 // `len` is the large_datagram_len() of the packet that the flow is learned from or, on the uplink,
-// its segment_len().
-static __always_inline void store_flow(struct flow *flow, __u64 len)
+// its segment_len(). `next_sequence` is its sequence_end(), or 0.
+static __always_inline void store_flow(struct flow *flow, __u64 len, __u32 next_sequence)
 {
     keep_on_stack(flow);
     __u64 key_hash = hash_key(&flow->key);
@@ -74,6 +75,8 @@ static __always_inline void store_flow(struct flow *flow, __u64 len)
             return;
         entry->bytes = 0;
     }
+    if (!is_known || !entry->next_sequence)
+        entry->next_sequence = next_sequence;
     if (flow->next_hop == NEXT_HOP_POD &&
         (!is_known || entry->flow.egress.ifindex != flow->egress.ifindex ||
          len > entry->max_datagram_len))
@@ -101,12 +104,17 @@ static __always_inline bool complete_flow(struct __sk_buff *skb, const struct fr
     return is_in_valid_period(flow->learned_at);
 }
 
-static __always_inline void invalidate_reverse(const struct tuple *egress, __u32 ifindex)
+static __always_inline void invalidate_reverse(const struct tuple *egress, __u32 ifindex,
+                                               __u8 tcp_flags)
 {
     struct flow_entry *reverse = find_reverse_entry(egress, ifindex);
 
-    if (reverse)
-        reverse->flow.learned_at = 0;
+    if (!reverse)
+        return;
+    reverse->flow.learned_at = 0;
+    // The server may refuse a new connection with a RST.
+    if (tcp_flags & TCPHDR_SYN)
+        reverse->next_sequence = 0;
 }
 
 static __always_inline void learn_flow(struct __sk_buff *skb, enum side side)
@@ -123,16 +131,18 @@ static __always_inline void learn_flow(struct __sk_buff *skb, enum side side)
     // Send the reply to a SYN, FIN or RST through the slow path. Conntrack must see it: without the
     // ACK of a FIN, a half-closed connection stays in FIN_WAIT and expires early.
     if (tcp_flags) {
-        invalidate_reverse(&flow.egress, skb->ifindex);
+        invalidate_reverse(&flow.egress, skb->ifindex, tcp_flags);
         // With direct server return, the requests arrive through the tunnel.
         if (side == SIDE_UPLINK)
-            invalidate_reverse(&flow.egress, state.tunnel_ifindex);
+            invalidate_reverse(&flow.egress, state.tunnel_ifindex, tcp_flags);
         return;
     }
     // The fast path would lose a mark that another program has set.
     if (!is_selected || skb->mark || !find_arrival(skb, frame, &flow))
         return;
-    if (complete_flow(skb, frame, side, &flow))
-        store_flow(&flow, side == SIDE_UPLINK ? segment_len(skb, frame)
-                                              : large_datagram_len(skb, &flow.key));
+    if (!complete_flow(skb, frame, side, &flow))
+        return;
+    __u64 len = side == SIDE_UPLINK ? segment_len(skb, frame) : large_datagram_len(skb, &flow.key);
+    bool is_tcp = !(flow.key.ifindex & UDP_BIT) && is_linear(skb, frame, MIN_TCP_LEN);
+    store_flow(&flow, len, is_tcp ? sequence_end(frame) : 0);
 }

@@ -81,10 +81,13 @@ struct flow_entry {
     struct flow flow;
     union {
         // For a flow out of the uplink: the segment_len() of the packet that it was learned from.
-        __u64 max_segment_len;
+        __u32 max_segment_len;
         // For a flow to a pod: the highest large_datagram_len() that the slow path has delivered.
-        __u64 max_datagram_len;
+        __u32 max_datagram_len;
     };
+    // The next sequence number of a TCP flow, from when it is learned until its FIN or RST.
+    // Otherwise 0. See resets.h.
+    __u32 next_sequence;
     // The bytes that took the fast path, counted as conntrack would.
     __u64 bytes;
 };
@@ -142,12 +145,10 @@ struct {
 
 static __always_inline struct cpu_records *lookup_records(void)
 {
-    __u32 index = 0;
-
-    return bpf_map_lookup_elem(&PER_FAMILY(records), &index);
+    return lookup_array(&PER_FAMILY(records), 0);
 }
 
 static __always_inline struct flow_entry *lookup_entry(__u32 index)
 {
-    return bpf_map_lookup_elem(&PER_FAMILY(flows), &index);
+    return lookup_array(&PER_FAMILY(flows), index);
 }

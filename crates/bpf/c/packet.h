@@ -38,6 +38,7 @@ struct frame {
 // How much of a frame the programs read.
 #define MIN_UDP_LEN offsetofend(struct frame, udp)
 #define MIN_TCP_LEN (L4_OFFSET + TCP_FLAGS_OFFSET + 1)
+#define TCP_HEADERS_LEN offsetofend(struct frame, tcp)
 
 static __always_inline const void *skb_data(const struct __sk_buff *skb)
 {
@@ -132,17 +133,17 @@ static __always_inline bool parse_frame(const struct __sk_buff *skb, const struc
 #endif
     copy64(key, (const void *)frame + offsetof(struct frame, ip.saddr),
            offsetof(struct tuple, sport));
-    copy32(&key->sport, (const void *)frame + L4_OFFSET, sizeof(key->sport) + sizeof(key->dport));
     if (l4_protocol(frame) == IPPROTO_UDP) {
-        key->ifindex = ifindex | UDP_BIT;
+        ifindex |= UDP_BIT;
         *tcp_flags = 0;
     } else if (l4_protocol(frame) == IPPROTO_TCP && is_linear(skb, frame, MIN_TCP_LEN)) {
-        key->ifindex = ifindex;
         *tcp_flags = ((const __u8 *)frame)[L4_OFFSET + TCP_FLAGS_OFFSET] &
                      (TCPHDR_FIN | TCPHDR_SYN | TCPHDR_RST);
     } else {
         return false;
     }
+    // One write for the ports and the ifindex. See lookup_array().
+    *(__u64 *)&key->sport = (__u64)ifindex << 32 | load32((const void *)frame + L4_OFFSET);
     keep_on_stack(key);
     return true;
 }

@@ -30,9 +30,7 @@ struct {
 
 static __always_inline struct peer *lookup_peer(__be32 address)
 {
-    __u32 index = bpf_ntohl(address) * HASH_FACTOR >> (64 - PEER_BITS);
-
-    return bpf_map_lookup_elem(&peers, &index);
+    return lookup_array(&peers, bpf_ntohl(address) * HASH_FACTOR >> (64 - PEER_BITS));
 }
 
 static __always_inline __u64 hash_outer(struct outer *outer)

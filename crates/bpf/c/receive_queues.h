@@ -31,9 +31,7 @@ struct {
 
 static __always_inline __u64 *lookup_last_tag(void)
 {
-    __u32 index = 0;
-
-    return bpf_map_lookup_elem(&queues, &index);
+    return lookup_array(&queues, 0);
 }
 
 static __always_inline __u64 queue_of(__u64 tag)

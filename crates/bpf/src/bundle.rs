@@ -6,6 +6,8 @@
 
 use weft_netlink::codec::{Writer, ifname};
 
+use crate::line_info::{LineInfo, SourceLine};
+
 /// Attribute type for an eBPF map in a [`Bundle`]. The payload is `union bpf_attr` up to and
 /// including `map_name`.
 pub(crate) const PART_MAP: u16 = 1;
@@ -46,8 +48,7 @@ pub(crate) struct ProgramSpec<'a> {
     pub(crate) code: &'a [[u8; 8]],
     /// The BTF type ID of the program's function.
     pub(crate) btf_type: u32,
-    /// An array of `struct bpf_line_info`.
-    pub(crate) line_info: &'a [u8],
+    pub(crate) lines: &'static [SourceLine],
 }
 
 /// The tcx attach point of a program on a device. Requires Linux 6.6.
@@ -65,8 +66,8 @@ pub(crate) enum TcxHook {
 #[derive(Default)]
 pub(crate) struct Bundle {
     parts: Writer,
-    /// For each map and program: its index and BTF type IDs, and its line info.
-    btf_references: Vec<(Vec<u8>, Vec<u8>)>,
+    /// For each map and program: its index and BTF type IDs, and its source lines.
+    btf_references: Vec<(Vec<u8>, &'static [SourceLine])>,
     count: u32,
 }
 
@@ -101,32 +102,37 @@ impl Bundle {
     }
 
     /// Returns the encoded bundle. `btf` has the types that the maps and programs refer to. Omits
-    /// the line info of some programs if that keeps the bundle within [`MAX_COMPATIBLE_BYTES`].
+    /// the source lines of some programs if that keeps the bundle within [`MAX_COMPATIBLE_BYTES`].
     pub(crate) fn finish(mut self, btf: &[u8]) -> Vec<u8> {
-        const ATTR_HEADER_LEN: usize = 4;
-        self.parts.attr(PART_BTF | PART_OPTIONAL, btf);
-        let references = self.btf_references.iter().map(|(ids, _)| ATTR_HEADER_LEN + ids.len());
-        let min_len = self.parts.bytes().len() + references.sum::<usize>();
-        let mut spare = MAX_COMPATIBLE_BYTES.checked_sub(min_len).unwrap_or(usize::MAX);
-        for (mut payload, line_info) in self.btf_references {
-            if line_info.len() <= spare {
-                spare -= line_info.len();
-                payload.extend(line_info);
+        let attr_len = |payload: &[u8]| 4 + payload.len().next_multiple_of(4);
+        let references: usize = self.btf_references.iter().map(|(ids, _)| attr_len(ids)).sum();
+        let min_len = self.parts.bytes().len() + attr_len(btf) + references;
+        let spare = MAX_COMPATIBLE_BYTES.checked_sub(min_len).unwrap_or(usize::MAX);
+        let mut info = LineInfo::new(btf);
+        for (payload, lines) in &mut self.btf_references {
+            let mut extended = info.clone();
+            let records = extended.add(lines);
+            if extended.added_len() <= spare {
+                info = extended;
+                payload.extend(records);
             }
+        }
+        self.parts.attr(PART_BTF | PART_OPTIONAL, &info.into_btf());
+        for (payload, _) in self.btf_references {
             self.parts.attr(PART_BTF_REFERENCES | PART_OPTIONAL, &payload);
         }
         self.parts.bytes().to_vec()
     }
 
     fn add_code(&mut self, kind: u16, name: &str, program: &ProgramSpec<'_>) -> u32 {
-        self.add_btf_references(&program.btf_type.to_ne_bytes(), program.line_info);
+        self.add_btf_references(&program.btf_type.to_ne_bytes(), program.lines);
         self.add(kind, &[&ifname(name), program.code.as_flattened()].concat())
     }
 
-    /// Records the BTF type IDs and line info of the map or program that is added next.
-    fn add_btf_references(&mut self, types: &[u8], line_info: &[u8]) {
+    /// Records the BTF type IDs and source lines of the map or program that is added next.
+    fn add_btf_references(&mut self, types: &[u8], lines: &'static [SourceLine]) {
         let ids = [&self.count.to_ne_bytes(), types].concat();
-        self.btf_references.push((ids, line_info.to_vec()));
+        self.btf_references.push((ids, lines));
     }
 
     fn add(&mut self, kind: u16, part: &[u8]) -> u32 {

@@ -10,6 +10,7 @@ pub mod connections;
 pub mod delegation;
 mod kernel;
 pub mod layout;
+mod line_info;
 mod loader;
 mod programs;
 #[cfg(test)]

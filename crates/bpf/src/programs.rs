@@ -6,6 +6,7 @@ use weft_proto::names::VNI;
 
 use crate::bundle::{Bundle, MapSpec, ProgramSpec, TcxHook};
 use crate::layout::{FLOW_TTL, MAX_BYPASS_LEN, nanoseconds};
+use crate::line_info::SourceLine;
 use crate::loader::map_reference;
 
 /// The maps that both IP families use.

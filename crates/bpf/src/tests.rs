@@ -18,7 +18,7 @@ const SET_R1: [u8; 8] = [0xb7, 1, 0, 0, 0, 0, 0, 0];
 const EXIT: [u8; 8] = [0x95, 0, 0, 0, 0, 0, 0, 0];
 
 fn program(code: &[[u8; 8]]) -> ProgramSpec<'_> {
-    ProgramSpec { code, btf_type: 0, line_info: &[] }
+    ProgramSpec { code, btf_type: 0, lines: &[] }
 }
 
 /// Builds a bundle with one map and a program that refers to the part with index `map`.

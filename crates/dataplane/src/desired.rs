@@ -52,8 +52,6 @@ pub struct NodeFacts {
     pub accepts_ra: Vec<String>,
     /// Whether the kernel supports lightweight tunnels (see [`tunnels`](super::tunnels)).
     pub lightweight: bool,
-    /// Whether the fast path is enabled.
-    pub fast_path: bool,
     /// Assigns the bridge's IPv6 address as a /128. With the range's prefix length, the kernel
     /// would claim the range's first address as subnet-router anycast, and flannel assigns that
     /// address to a node.
@@ -235,10 +233,6 @@ fn desired_sysctls(
     // packets skip NAT, so a client would get a service's reply from the pod's address and reset
     // the connection. kube-proxy drops such packets, except in nftables mode.
     set("net/netfilter/nf_conntrack_tcp_be_liberal".to_owned(), "1");
-    if facts.fast_path {
-        // After missing 2 GB of a connection, conntrack would treat a RST as old and thus invalid.
-        set("net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".to_owned(), "1");
-    }
     // Byte counters for `agent flows`. Always on, because a connection only gets counters when it
     // is created.
     set("net/netfilter/nf_conntrack_acct".to_owned(), "1");

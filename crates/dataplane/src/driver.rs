@@ -185,6 +185,7 @@ impl Driver {
             move || shared.send(Command::TickFastPath)
         });
         let run_dir = config.run_dir.clone();
+        crate::host_sysctls::restore_ignore_invalid_rst(run_dir.as_deref());
         let fast = FastPath::new(config.fast_path, run_dir, flows, request_tick, &mut nft);
         // Subscribe before the first read, so that no change is missed.
         let mut driver = Self {

@@ -248,7 +248,6 @@ pub(crate) fn node_facts(
             .map(str::to_owned)
             .collect(),
         lightweight: config.lightweight,
-        fast_path: config.fast_path,
         // Connections that were masqueraded to flannel's address outlive the takeover, so a /128 stays.
         avoids_anycast: config.previous_cni.is_some()
             || (observed.addrs.keys()).any(|(dev, net)| dev == BRIDGE && net.prefix_len() == 128),

@@ -14,8 +14,11 @@ use super::model::{Link, LinkKind, Observed, Op};
 use super::netlink::{open_kernel, run_off_runtime};
 use super::observe;
 use weft_host::files;
+use weft_netlink::sysctl;
 
 const FILE_NAME: &str = "parameters.json";
+/// Versions up to 0.3.0 set this to 1, with which an old RST shortens the timeout of any conntrack entry.
+const IGNORE_INVALID_RST: &str = "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst";
 
 /// Original sysctl values by path below `/proc/sys/`. Includes sysctls that already had the desired
 /// value and so need no restoring.
@@ -42,6 +45,20 @@ pub fn devices_needing_forwarding() -> Result<Vec<String>, DataplaneError> {
         kind && !is_weft_device(name)
     };
     Ok(run_off_runtime(read)??.into_iter().filter(needs_forwarding).map(|(name, _)| name).collect())
+}
+
+/// Restores [`IGNORE_INVALID_RST`] if an earlier release has changed it since the host booted.
+pub(crate) fn restore_ignore_invalid_rst(run_dir: Option<&Path>) {
+    let Some((run_dir, mut originals)) = run_dir.and_then(|dir| Some((dir, read(dir)?))) else {
+        return;
+    };
+    let Some(original) = originals.remove(IGNORE_INVALID_RST) else { return };
+    let result = sysctl::write(IGNORE_INVALID_RST, &original)
+        .map_err(std::io::Error::other)
+        .and_then(|()| files::replace_json(&run_dir.join(FILE_NAME), &originals));
+    if let Err(error) = result {
+        tracing::warn!(%error, sysctl = IGNORE_INVALID_RST, "cannot restore the host's original value");
+    }
 }
 
 /// Records the original sysctl values. Must be called before `ops` are applied.

@@ -100,10 +100,7 @@ pub fn survey_host(
 /// Returns what the kernel lacks to take all connections onto the fast path.
 pub fn fast_path_obstacle() -> Result<Option<&'static str>, DataplaneError> {
     let mut nft = open_netfilter()?;
-    if !fast_path::is_supported(&mut nft) {
-        return Ok(Some("this kernel does not support conntrack marks or labels"));
-    }
-    Ok(fast_path::detect_queue(&mut nft).err())
+    Ok(fast_path::check_support(&mut nft).and_then(|()| fast_path::detect_queue(&mut nft)).err())
 }
 
 /// Returns whether the kernel can create Ethernet links of this kind. The probe requests a link

@@ -40,9 +40,10 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     if (!may_decapsulate(skb, headers, peer, *last_tag) ||
         !parse_frame(skb, frame, tunnel_ifindex, &plan.flow.key, &tcp_flags))
         return queue_for_device(skb, last_tag);
-    struct flow_entry *busy =
-        find_valid_flow(&plan.flow, hash_key(&plan.flow.key), tcp_flags, &plan.now);
-    if (hop_limit(frame) <= 1 || queue_of(*last_tag) != QUEUE_NONE ||
+    struct flow_entry *busy = tcp_flags ? NULL : find_valid_flow(skb, frame, &plan.flow, &plan.now);
+    // The program on the VXLAN device ends busy flows.
+    if ((tcp_flags && find_entry(&plan.flow.key, hash_key(&plan.flow.key))) ||
+        hop_limit(frame) <= 1 || queue_of(*last_tag) != QUEUE_NONE ||
         (busy ? plan.flow.next_hop != NEXT_HOP_POD
               : !track_packet(skb, frame, tunnel_ifindex, &plan)))
         return decapsulate_to_backlog(skb, frame, tunnel_ifindex, last_tag);

@@ -45,7 +45,9 @@ static __always_inline int forward_external(struct __sk_buff *skb, struct flow *
     if (skb->pkt_type != PACKET_HOST || skb->mark || skb->vlan_present ||
         !parse_frame(skb, frame, skb->ifindex, &flow->key, &tcp_flags))
         return pass_without_arrival();
-    struct flow_entry *entry = find_valid_flow(flow, hash_key(&flow->key), tcp_flags, &now);
+    if (tcp_flags && end_flow(skb, frame, &flow->key, tcp_flags))
+        return pass_without_arrival();
+    struct flow_entry *entry = tcp_flags ? NULL : find_valid_flow(skb, frame, flow, &now);
     if (!entry || flow->next_hop == NEXT_HOP_UPLINK || !may_forward_busy(skb, frame, entry, flow) ||
         !has_cleartext_replies(flow, now))
         return pass_with_arrival(skb, frame, &flow->key);

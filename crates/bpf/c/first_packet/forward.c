@@ -48,7 +48,9 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
         hand_over_related(skb, control);
         return pass_without_arrival();
     }
-    plan.entry = find_valid_flow(&plan.flow, hash_key(&plan.flow.key), tcp_flags, &plan.now);
+    if (tcp_flags && end_flow(skb, frame, &plan.flow.key, tcp_flags))
+        return pass_without_arrival();
+    plan.entry = tcp_flags ? NULL : find_valid_flow(skb, frame, &plan.flow, &plan.now);
     if (plan.entry && may_forward_busy(skb, frame, plan.entry, &plan.flow) &&
         is_route_current(skb, frame, &plan)) {
         if (!count_and_rewrite(skb, frame, plan.entry, &plan.flow))

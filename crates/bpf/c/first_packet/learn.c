@@ -16,7 +16,7 @@ static __always_inline void store_path(struct flow *path)
     const struct flow_entry *entry = find_entry(&path->key, hash_key(&path->key));
     if (!entry || !is_in_valid_period(entry->flow.learned_at) ||
         path->learned_at - entry->flow.learned_at >= MIN_PATH_AGE)
-        store_flow(path, 0);
+        store_flow(path, 0, 0);
 }
 
 static __always_inline bool has_same_source(const struct tuple *a, const struct tuple *b)

@@ -8,7 +8,6 @@
 
 // The kind and length of the TCP option with the maximum segment size.
 #define TCPOPT_MSS_HEADER 0x0204
-#define TCP_HEADERS_LEN offsetofend(struct frame, tcp)
 
 enum action {
     // The packet takes the slow path.

@@ -18,7 +18,8 @@ fn selected() -> Skb {
 
 /// Returns the entry that the programs should learn from `packet`.
 fn learned(packet: &Packet, next_hop: u32) -> Entry {
-    Entry { learned_at: NOW, ..Entry::between(packet, [INGRESS_IFINDEX, DEVICE], next_hop) }
+    let entry = Entry::between(packet, [INGRESS_IFINDEX, DEVICE], next_hop);
+    Entry { learned_at: NOW, next_sequence: packet.sequence_end(), ..entry }
 }
 
 /// Runs a program on `frame` after `arrived` has entered the slow path. The programs never change a
@@ -133,7 +134,7 @@ fn the_nat_of_a_tcp_flow_is_learned_and_applied() {
             node.match_arrival_tag();
             node.run(Program::LearnPod, &translated.routed().bytes(), &skb);
             assert_eq!(forward(node, packet), Outcome::delivered(&translated.routed(), DEVICE));
-            forward(node, &packet.with(|it| it.tcp_flags = RST));
+            forward(node, &packet.with(|it| it.tcp_flags = FIN));
         }
     });
 }

@@ -11,5 +11,6 @@ mod harness;
 mod learn_program;
 mod loading;
 mod model;
+mod reset_program;
 mod spy;
 mod verifier_budget;

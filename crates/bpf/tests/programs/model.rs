@@ -175,6 +175,12 @@ impl Packet {
         [frame, l4].concat()
     }
 
+    /// Returns the sequence number that follows a TCP segment, or 0 for UDP.
+    pub(crate) fn sequence_end(&self) -> u32 {
+        let end = self.tcp_sequence.wrapping_add(self.payload.len() as u32);
+        if self.protocol == TCP { end } else { 0 }
+    }
+
     fn tuple(&self, ifindex: u32) -> Vec<u8> {
         let ports = self.ports.map(u16::to_be_bytes).concat();
         [self.addresses.concat(), ports, ifindex.to_ne_bytes().into()].concat()
@@ -210,7 +216,8 @@ pub(crate) struct Entry {
     pub(crate) next_hop: u32,
     pub(crate) remote: [u8; 16],
     pub(crate) learned_at: u64,
-    pub(crate) max_len: u64,
+    pub(crate) max_len: u32,
+    pub(crate) next_sequence: u32,
     pub(crate) bytes: u64,
 }
 
@@ -234,6 +241,7 @@ impl Entry {
             remote,
             learned_at: NOW - SECOND,
             max_len: 0,
+            next_sequence: 0,
             bytes: 0,
         }
     }
@@ -247,7 +255,7 @@ impl Entry {
 
     /// Returns a copy of an entry for a pod, to which the slow path has delivered this IP length.
     pub(crate) fn with_max_datagram_len(&self, length: usize) -> Self {
-        self.with(|entry| entry.max_len = length as u64)
+        self.with(|entry| entry.max_len = length as u32)
     }
 
     fn hashed_fields(&self) -> Vec<u8> {
@@ -260,8 +268,9 @@ impl Entry {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let tail = [self.max_len, self.bytes].map(u64::to_ne_bytes).concat();
-        [&self.hashed_fields()[..], &self.hash().to_ne_bytes(), &tail].concat()
+        let words = [self.max_len, self.next_sequence].map(u32::to_ne_bytes).concat();
+        [&self.hashed_fields()[..], &self.hash().to_ne_bytes(), &words, &self.bytes.to_ne_bytes()]
+            .concat()
     }
 
     /// Returns the encoded entry after a program has invalidated it, which leaves the hash as it is.

@@ -3,8 +3,9 @@
 //! Conntrack considers their data unacknowledged, and would expire an idle connection after five
 //! minutes instead of days. Network policy would then treat the server's next packet as a new
 //! connection. Conntrack cannot validate their RST either, and newer kernels keep such an entry for
-//! minutes or days instead of ten seconds. Once an entry has been corrected, conntrack accepts any RST,
-//! so the entry must be restored if the RST turns out to be spurious.
+//! minutes or days instead of ten seconds. Once an entry has been corrected, conntrack accepts any RST.
+//! The programs hide stray ones from it, unless they have lost the flow's sequence number. The entry must
+//! then be restored if the connection goes on.
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;

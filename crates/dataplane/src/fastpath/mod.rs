@@ -43,7 +43,7 @@ use self::loading::{LoadState, Loader, Programs};
 use self::slow_path::{ObserverDetector, SlowPathDevices};
 use self::tunnel_bypass::TunnelBypass;
 use crate::DataplaneConfig;
-use crate::firewall::fast_path::{FastPathScope, detect_queue, is_supported};
+use crate::firewall::fast_path::{FastPathScope, check_support, detect_queue};
 use crate::model::Observed;
 use crate::netlink::add_clsact_qdisc;
 use crate::tunnels::TUNNEL_TTL;
@@ -120,17 +120,12 @@ impl FastPath {
         request_tick: Arc<dyn Fn() + Send + Sync>,
         nft: &mut NetlinkSocket,
     ) -> Self {
-        let enabled = requested && is_supported(nft);
-        let reason = if requested {
-            "this kernel does not support conntrack marks or labels"
-        } else {
-            "by FAST_PATH"
-        };
+        let support = if requested { check_support(nft) } else { Err("by FAST_PATH") };
         Self {
             loader: Loader { run_dir, on_finished: request_tick, flows: Arc::clone(&flows) },
             flows,
-            load_state: LoadState::Off(reason.to_owned()),
-            enabled,
+            load_state: LoadState::Off(support.err().unwrap_or_default().to_owned()),
+            enabled: support.is_ok(),
             program_config: None,
             redirect_peer: linux::version() >= [6, 7, 0],
             observers: ObserverDetector::default(),

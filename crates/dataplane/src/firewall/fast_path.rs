@@ -6,12 +6,13 @@
 //!
 //! Connections with NAT also need the rules in [`port_reuse`].
 
+use nix::libc::EPERM;
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::sysctl;
 use weft_netlink::uapi::{
     IPPROTO_TCP, NFPROTO_INET, NFT_RETURN, TCPHDR_FIN, TCPHDR_RST, TCPHDR_SYN,
 };
 use weft_nftables::expr::queue::QueueExpression;
+use weft_nftables::expr::tuple::HiddenReset;
 use weft_nftables::expr::{CtDirection, Rule};
 use weft_nftables::fib;
 use weft_nftables::layout::signals::{
@@ -54,6 +55,11 @@ pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
         let between_pods = busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE);
         add("forward", between_pods.ordinary_connection().jump("busy"));
     }
+    // A stray RST gets none of the labels of a reset. Conntrack has taken it for data, so the entry's
+    // timeout may need a correction.
+    let stray = Rule::default().restore_hidden_reset(HiddenReset::Stray);
+    add("busy", stray.add_label(LABEL_BYPASSED).verdict(NFT_RETURN, None));
+    add("busy", Rule::default().restore_hidden_reset(HiddenReset::Genuine));
     add("busy", Rule::default().without_nat().goto("eligible"));
     if scope.queue.is_some() {
         // kube-proxy moves a UDP flow to another endpoint by deleting its conntrack entry, which the
@@ -121,20 +127,22 @@ fn learn_rule() -> Rule {
     labeled.has_label(LABEL_BYPASSED).set_priority(LEARN_PRIORITY)
 }
 
-/// Returns true if the kernel accepts the rules that select connections for the fast path. Some
-/// kernels are built without conntrack marks or labels.
-pub(crate) fn is_supported(nft: &mut NetlinkSocket) -> bool {
-    fib::supports_rule(nft, NFPROTO_INET, learn_rule())
+/// Fails with the reason if the kernel rejects the rules that select connections for the fast path.
+pub(crate) fn check_support(nft: &mut NetlinkSocket) -> Result<(), &'static str> {
+    if !fib::supports_rule(nft, NFPROTO_INET, learn_rule()) {
+        return Err("this kernel does not support conntrack marks or labels");
+    }
+    let modifying = Rule::default().restore_hidden_reset(HiddenReset::Stray);
+    match fib::probe_rule(nft, NFPROTO_INET, modifying) {
+        Err(error) if error.errno == EPERM => Err("the node is in a user namespace"),
+        _ => Ok(()),
+    }
 }
 
 /// Returns how this kernel can queue packets, or what it lacks to accelerate connections with NAT.
 pub(crate) fn detect_queue(nft: &mut NetlinkSocket) -> Result<QueueExpression, &'static str> {
     if !fib::supports_rule(nft, NFPROTO_INET, Rule::default().in_default_zone()) {
         return Err("this kernel does not support conntrack zones");
-    }
-    // Without it, a RST after 2 GiB on the fast path would be invalid, and would not be translated.
-    if sysctl::read(["net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".to_owned()]).is_empty() {
-        return Err("this kernel's conntrack is older than Linux 5.14");
     }
     fib::detect_queue_expression(nft).ok_or("this kernel has neither nft_queue nor xt_NFQUEUE")
 }

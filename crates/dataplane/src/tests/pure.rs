@@ -39,7 +39,6 @@ pub(crate) fn facts(direct: bool) -> NodeFacts {
         rp_filter_all: 1,
         accepts_ra: vec!["eth0".into()],
         lightweight: true,
-        fast_path: false,
         avoids_anycast: false,
     }
 }

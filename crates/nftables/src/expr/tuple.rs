@@ -17,6 +17,21 @@ pub fn source_port_priority(port: u16) -> u32 {
     u32::from_ne_bytes([high, low, PRIORITY_TAG[0], PRIORITY_TAG[1]])
 }
 
+/// Why the fast path has hidden a RST from conntrack. It is the first byte of the packet's urgent pointer,
+/// and the second byte has the original flags. See `resets.h` in `weft-bpf`.
+#[derive(Debug, Clone, Copy)]
+pub enum HiddenReset {
+    /// The sequence number is not the expected one.
+    Stray = 0xf1,
+    /// The sequence number is right, but conntrack may consider it old.
+    Genuine = 0xf2,
+}
+
+impl HiddenReset {
+    /// The TCP window of a hidden RST.
+    const WINDOW: u16 = 6784;
+}
+
 impl Rule {
     /// Loads source address, destination address, protocol, source port and destination port,
     /// starting at [`REG`].
@@ -62,10 +77,30 @@ impl Rule {
         self.replace_tcp_flags(TCPHDR_ACK, TCP_URGENT_POINTER_OFFSET)
     }
 
+    /// Matches a RST that the fast path has made look like an ACK, and undoes that.
+    pub fn restore_hidden_reset(self, kind: HiddenReset) -> Self {
+        let [window_high, window_low] = HiddenReset::WINDOW.to_be_bytes();
+        self.l4proto(IPPROTO_TCP)
+            .load_transport(TCP_WINDOW_OFFSET, 2)
+            .equals(REG, &[window_high, window_low])
+            .load_transport(TCP_URGENT_POINTER_OFFSET, 2)
+            .mask(REG, &[0xff, TCPHDR_FIN | TCPHDR_SYN | TCPHDR_RST])
+            .equals(REG, &[kind as u8, TCPHDR_RST])
+            .load_transport(TCP_FLAGS_OFFSET, 1)
+            .equals(REG, &[TCPHDR_ACK])
+            .load_immediate(REG, &[0, 0])
+            .write_tcp_word(TCP_WINDOW_OFFSET)
+            .restore_tcp_flags()
+    }
+
     /// Undoes [`Self::hide_syn`].
     pub fn restore_syn(self) -> Self {
-        self.l4proto(IPPROTO_TCP)
-            .load_transport(TCP_URGENT_POINTER_OFFSET + 1, 1)
+        self.l4proto(IPPROTO_TCP).restore_tcp_flags()
+    }
+
+    /// Replaces the flag ACK with the flags that are saved in the urgent pointer.
+    fn restore_tcp_flags(self) -> Self {
+        self.load_transport(TCP_URGENT_POINTER_OFFSET + 1, 1)
             .write_byte_without_checksum(TCP_FLAGS_OFFSET)
             .load_immediate(REG, &[TCPHDR_ACK])
             .write_byte_without_checksum(TCP_URGENT_POINTER_OFFSET + 1)

@@ -129,10 +129,15 @@ fn reset_on_close(stream: &TcpStream) -> Result {
 
 /// Sends a RST for `stream` from its own pod, with a sequence number that the peer does not accept.
 fn forge_reset(pod: &Netns, stream: &TcpStream) -> Result {
-    let next = sequence_number::read_next(stream)?;
     // Conntrack would take a number within its window for unacknowledged data, and shorten the timeout.
     // It treats earlier and later numbers differently, so the lowest bit chooses one at random.
-    let sequence = next.wrapping_add(if next % 2 == 0 { 1 << 30 } else { 3 << 30 });
+    let is_even = sequence_number::read_next(stream)? % 2 == 0;
+    send_reset(pod, stream, if is_even { 1 << 30 } else { -1 << 30 })
+}
+
+/// Sends a RST for `stream` from its own pod, at an `offset` from the right sequence number.
+fn send_reset(pod: &Netns, stream: &TcpStream, offset: i32) -> Result {
+    let sequence = sequence_number::read_next(stream)?.wrapping_add_signed(offset);
     let (from, to) = (stream.local_addr()?, stream.peer_addr()?);
     let mut reset = TcpHeader::new(from.port(), to.port(), sequence, 0);
     reset.rst = true;

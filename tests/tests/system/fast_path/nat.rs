@@ -1,10 +1,11 @@
 //! Busy TCP connections with NAT take the fast path, and the next connection from the same port still
 //! gets its own Service endpoint.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use anyhow::{Context, ensure};
+use weft_lab::eintr::retry_on_eintr;
 use weft_netlink::conntrack::uapi::{
     IP_CT_TCP_FLAG_MAXACK_SET, TCP_CONNTRACK_CLOSE, TCP_CONNTRACK_ESTABLISHED,
 };
@@ -13,13 +14,15 @@ use weft_netlink::queue::PacketQueue;
 use weft_netlink::uapi::IPPROTO_TCP;
 use weft_nftables::layout::signals::HANDOVER_QUEUE;
 use weft_tests::stream::{SteadyStream, bulk_in};
-use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, bpf_maps, wait_until};
 
 use super::closing::{exchange_until_fast, set_endpoint, start_cluster};
 use super::first_packet::conntrack_entry;
+use super::tracking::conntrack_timeout_secs;
+use super::underlay::assert_no_checksum_errors;
 use super::{
     PORT, SERVICE_IP, dial, forge_reset, forwarded_packets, install_forward_counters,
-    reset_on_close, slow_path_packets, wait_programs,
+    reset_on_close, send_reset, slow_path_packets, wait_programs,
 };
 
 /// Connects to the Service, always from the same port. Only `server` listens, so any other endpoint
@@ -34,7 +37,8 @@ fn connect(client: &Pod, server: &Pod) -> Result<[TcpStream; 2]> {
 fn reset_from_client([client, mut server]: [TcpStream; 2]) -> Result {
     reset_on_close(&client)?;
     drop(client);
-    ensure!(server.read(&mut [0]).is_err(), "no reset");
+    let result = retry_on_eintr(|| server.read(&mut [0])).map_err(|error| error.kind());
+    ensure!(result == Err(ErrorKind::ConnectionReset), "{result:?} instead of a reset");
     Ok(())
 }
 
@@ -154,6 +158,93 @@ fn without_an_agent_a_reused_port_reaches_the_new_endpoint() -> Result {
     exchange(&mut connect(&pods[0], &pods[2])?, 1)
 }
 
+/// Sends a stray RST from one end, and returns once the other end has received it.
+fn deliver_stray_reset(pods: &[Pod], ends: &[TcpStream; 2], sender: usize, offset: i32) -> Result {
+    let receiver = pods[1 - sender].netns();
+    let chain = "chain c { type filter hook input priority 0; tcp flags rst counter; }";
+    receiver.exec(&["nft", &format!("table ip seen {{ {chain}; }}")])?;
+    send_reset(&pods[sender].netns(), &ends[sender], offset)?;
+    wait_until("the RST to arrive", WAIT_TIMEOUT, || {
+        Ok(receiver.exec(&["nft", "list table ip seen"])?.contains("packets 1 "))
+    })?;
+    receiver.exec(&["nft", "delete table ip seen"])?;
+    assert_no_checksum_errors(&receiver)
+}
+
+#[test]
+fn a_stray_reset_does_not_shorten_the_timeout_of_an_idle_connection() -> Result {
+    let cluster = start_cluster()?;
+    let pods = cluster.add_pods_on(&[1, 2])?;
+    cluster.assert_reachable(&pods)?;
+    set_endpoint(&cluster, &pods[1])?;
+    let mut ends = connect(&pods[0], &pods[1])?;
+    cluster.nodes().iter().try_for_each(|node| exchange_until_fast(node, &mut ends))?;
+    let wait_established = || {
+        wait_until("the timeout of an established connection", WAIT_TIMEOUT, || {
+            let timeouts = cluster.nodes().iter().map(conntrack_timeout_secs);
+            Ok(timeouts.collect::<Result<Vec<_>>>()?.iter().all(|left| *left > Some(3600)))
+        })
+    };
+    // The first RST arrives before the agents have corrected the entries.
+    for (sender, offset) in [(0, -3000), (0, -3000), (1, -3000), (0, 1 << 30), (1, 1 << 30)] {
+        deliver_stray_reset(&pods, &ends, sender, offset)?;
+        wait_established()?;
+        wait_corrected(cluster.node(1), &ends[0])?;
+    }
+    exchange(&mut ends, 1)?;
+    reset_from_client(ends)
+}
+
+/// Versions up to 0.3.0 set a sysctl with which conntrack accepted it.
+#[test]
+fn conntrack_ignores_an_old_reset_on_the_slow_path() -> Result {
+    let mut cluster = start_cluster()?;
+    let node = cluster.node_mut(1);
+    node.terminate()?;
+    let sysctl = "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst";
+    node.exec(&["sysctl", "-w", &format!("{sysctl}=1")])?;
+    std::fs::write(
+        node.spec().run_dir().join("parameters.json"),
+        format!(r#"{{"{sysctl}":"0"}}"#),
+    )?;
+    node.restart()?;
+    let pods = cluster.add_pods_on(&[1, 1])?;
+    let listener = pods[1].netns().run(|| TcpListener::bind((pods[1].address(), PORT)))??;
+    let mut ends = [dial(&pods[0], listener.local_addr()?)?, listener.accept()?.0];
+    exchange(&mut ends, 2)?;
+    send_reset(&pods[0].netns(), &ends[0], -3000)?;
+    // The kernel has forwarded or dropped the RST before `send_reset` returns.
+    let left = conntrack_timeout_secs(cluster.node(1))?;
+    ensure!(left > Some(10), "{left:?}");
+    let value = cluster.node(1).exec(&["sysctl", "-n", sysctl])?;
+    ensure!(value.trim() == "0", "{sysctl} is {value}");
+    Ok(())
+}
+
+/// Conntrack would consider this RST old, and kube-proxy's rule would drop it.
+#[test]
+fn a_reset_after_two_gibibytes_arrives_before_the_entry_is_corrected() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let (node, pods) = (cluster.node(1), cluster.add_pods(2)?);
+    // The agent derives its interval from these timeouts, and now corrects entries every hour.
+    for timeout in ["tcp_timeout_unacknowledged", "tcp_timeout_max_retrans", "udp_timeout"] {
+        node.exec(&["sysctl", "-w", &format!("net.netfilter.nf_conntrack_{timeout}=36000")])?;
+    }
+    set_endpoint(&cluster, &pods[1])?;
+    let mut ends = connect(&pods[0], &pods[1])?;
+    exchange_until_fast(node, &mut ends)?;
+    let [client, server] = &ends;
+    std::thread::scope(|scope| {
+        let sender =
+            scope.spawn(|| std::io::copy(&mut std::io::repeat(0).take(2200 << 20), &mut &*client));
+        std::io::copy(&mut server.take(2200 << 20), &mut std::io::sink())?;
+        anyhow::Ok(sender.join().ok().context("the sender panicked")??)
+    })?;
+    reset_from_client(ends)
+}
+
+/// The programs do not know the sequence numbers after the agent has restarted, or once another flow has
+/// taken the slot.
 #[test]
 fn a_forged_reset_neither_ends_a_connection_nor_moves_it() -> Result {
     let cluster = start_cluster()?;
@@ -167,6 +258,7 @@ fn a_forged_reset_neither_ends_a_connection_nor_moves_it() -> Result {
     for sender in [0, 1] {
         exchange_until_fast(node, &mut ends)?;
         wait_corrected(node, &ends[0])?;
+        bpf_maps::zero(node.agent()?.pid(), "weft_flows")?;
         forge_reset(&pods[sender].netns(), &ends[sender])?;
         wait_until("conntrack to accept the RST", WAIT_TIMEOUT, || {
             Ok(tracked_state(node, &ends[0])?.state == TCP_CONNTRACK_CLOSE)
