@@ -95,7 +95,6 @@ pub(crate) fn facts(id: NodeId, underlay: IpNet) -> NodeFacts {
         rp_filter_all: 0,
         accepts_ra: Vec::new(),
         lightweight: true,
-        fast_path: false,
         avoids_anycast: false,
     }
 }
