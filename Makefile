@@ -286,7 +286,7 @@ bench-check: build
 	    $(SUDO) env WEFT_PREVIOUS_BIN_DIR=$$previous WEFT_BIN_DIR=$(CURDIR)/target/$(TRIPLE)/release \
 	    ROUNDS="$(or $(ROUNDS),13)" RENEW="$(RENEW)" $(BIN)/bench check
 
-bench-services bench-stack: kubernetes
+bench-apps bench-services bench-stack: kubernetes
 bench-docker: engines
 
 bench-%:

@@ -48,7 +48,10 @@ if [ "$purpose" = test ] || [ "$purpose" = bench ]; then
     need iptables iptables-nft iptables-legacy
     [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
 fi
-[ "$purpose" != bench ] || need valgrind valgrind
+if [ "$purpose" = bench ]; then
+    need valgrind valgrind
+    need ethtool ethtool
+fi
 if [ "$purpose" = bpf ]; then
     need clang-19 clang-19
     need clang-format-19 clang-format-19
@@ -177,5 +180,10 @@ lint)
     # rustup's minimal profile, which the official Rust image has, lacks them.
     { cargo fmt --version && cargo clippy --version; } &>/dev/null || rustup component add rustfmt clippy
     ;;
-apps) unpack --missing-dependencies "$cache/apps" redis-server nginx wrk postgresql ;;
+apps)
+    # A cache from before the HTTP/3 benchmark lacks its packages.
+    [ -e "$cache/apps/usr/bin/gtlsclient" ] || rm -rf "$cache/apps"
+    unpack --missing-dependencies "$cache/apps" redis-server nginx wrk postgresql curl openssl \
+        ngtcp2-client ngtcp2-server
+    ;;
 esac

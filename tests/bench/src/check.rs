@@ -13,9 +13,9 @@ use weft_tests::baseline::{self, Better, Figure, Figures};
 use weft_tests::{binaries, ratios};
 
 /// Benchmarks that write ratios.
-const RATIO_BENCHMARKS: [&str; 3] = ["attach", "datapath", "paths"];
+const RATIO_BENCHMARKS: [&str; 4] = ["attach", "datapath", "paths", "bulk"];
 /// The commands that run them.
-const RATIO_COMMANDS: [&[&str]; 2] = [&["attach"], &["datapath", "setups", "paths"]];
+const RATIO_COMMANDS: [&[&str]; 2] = [&["attach"], &["datapath", "setups", "paths", "bulk"]];
 /// Counts do not depend on load and depend only slightly on the compiler version. They do depend on
 /// compiler options, so renew the baseline after changing the release profile.
 const COUNT_SLACK: f64 = 0.05;

@@ -16,6 +16,7 @@ mod detach;
 mod docker;
 mod hot_paths;
 mod packets;
+mod parts;
 mod scale;
 mod services;
 
@@ -26,13 +27,13 @@ use anyhow::{Result, bail};
 const USAGE: &str =
     "\
 usage: bench BENCHMARK [ARGUMENT]...
-  apps                            Redis, PostgreSQL and nginx behind Services, compared with plain routes
+  apps [requests|downloads]...    real applications, compared with plain routes and with flannel's wiring
   attach                          ADD and DEL latency, compared with raw netlink and the reference plugins
   check                           compare `attach`, `datapath` and hot path results with the baseline
   churn [PODS]                    fast path and memory of a node with policies, while pods come and go
   compare                         ADD, latency and throughput, compared with an earlier version
   compile [PODS] [POLICIES]       time and memory of the policy compiler
-  datapath [setups|paths|new]...  latency, throughput and CPU time of traffic, compared with other network setups
+  datapath [setups|paths|bulk|new]...  latency, throughput and CPU time of traffic, compared with other network setups
   detach                          DEL of a pod that has had traffic, with and without an API server
   docker                          round trips and start time of Docker containers, compared with Swarm's overlay
   hot-path NAME COUNT             run a pure hot path COUNT times, for `check`
@@ -52,7 +53,7 @@ fn main() -> Result<ExitCode> {
     let name = arguments.next();
     let rest: Vec<String> = arguments.collect();
     match name.as_deref() {
-        Some("apps") => apps::run(),
+        Some("apps") => apps::run(&rest),
         Some("attach") => attach::run(),
         Some("check") => return check::run(),
         Some("churn") => churn::run(&rest),

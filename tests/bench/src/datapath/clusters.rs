@@ -25,7 +25,7 @@ pub(super) const EVERY_FEATURE: [(&str, &str); 3] =
 pub(super) const OUTSIDE_IP: Ipv4Addr = Ipv4Addr::new(172, 31, 117, 1);
 const LOAD_BALANCER_IP: Ipv4Addr = Ipv4Addr::new(172, 31, 117, 200);
 /// By how much a ratio may be worse than the baseline.
-pub(super) const SLACK: f64 = 0.2;
+const SLACK: f64 = 0.2;
 
 pub(crate) fn cluster_ip(placement: usize) -> IpAddr {
     [10, 96, 0, 10 + placement as u8].into()
@@ -122,6 +122,29 @@ impl ServiceCluster {
     /// Returns the path from that host to a pod, through an address of the pod's node.
     pub(crate) fn to_exposed_pod(&self) -> Path {
         Path { from: self.outside(), address: self.exposed_at, ..self.to_pods[0].clone() }
+    }
+}
+
+/// Returns the speedup of `setup` in each round: the first of `figures` divided by the second.
+/// `quotient` names the two in the result table.
+pub(crate) fn speedup_ratio(
+    setup: &str,
+    what: &str,
+    quotient: &str,
+    figures: [&[f64]; 2],
+    goal: f64,
+) -> Ratio {
+    let [dividends, divisors] = figures;
+    Ratio {
+        name: format!("{setup} {what}").replace([',', '\''], "").replace(' ', "_").to_lowercase(),
+        what: format!("{what}: {quotient}"),
+        rounds: dividends
+            .iter()
+            .zip(divisors)
+            .map(|(dividend, divisor)| dividend / divisor)
+            .collect(),
+        threshold: Threshold::AtLeast(goal),
+        slack: SLACK,
     }
 }
 

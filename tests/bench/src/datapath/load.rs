@@ -21,7 +21,7 @@ const CHUNK_BYTES: usize = 128 * 1024;
 const LATENCY_ROUND_DURATION: Duration = Duration::from_millis(50);
 const MIN_TRIPS_PER_ROUND: u32 = 100;
 const THROUGHPUT_ROUND_DURATION: Duration = Duration::from_millis(200);
-const IO_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A workload, which is one row of the result table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,7 +138,7 @@ fn tcp_rr(to: SocketAddr) -> Result<f64> {
     })
 }
 
-fn connect_udp(to: SocketAddr) -> Result<UdpSocket> {
+pub(super) fn connect_udp(to: SocketAddr) -> Result<UdpSocket> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect(to)?;
     socket.set_read_timeout(Some(IO_TIMEOUT))?;

@@ -2,21 +2,25 @@
 //! path, the bare underlay, a flannel-style bridge with VXLAN, and Calico-style routed veths with
 //! VXLAN. The last two run both with masquerading (and therefore conntrack), as in real clusters,
 //! and without it. `ROUNDS` sets the number of rounds, 21 by default. The argument `setups` runs only
-//! that comparison, `paths` only that of [`paths`], and `new` only that of [`new_connections`].
+//! that comparison, `paths` only that of [`paths`], `bulk` only that of [`bulk`], and `new` only that
+//! of [`new_connections`].
 
+mod bulk;
 pub(crate) mod clusters;
+pub(crate) mod kube_proxy;
 pub(crate) mod load;
 mod new_connections;
 mod paths;
 pub(crate) mod setups;
 pub(crate) mod stack;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use weft_tests::ratios::{self, Ratio, Threshold};
 
 use self::load::{Load, Server, in_rotation};
 use self::setups::{Egress, Path, Setup, UNDERLAY};
+use crate::parts::{Part, run_parts};
 
 /// Minimum, median and maximum.
 type Spread = [f64; 3];
@@ -52,16 +56,13 @@ pub(crate) fn rounds(default: usize) -> Result<usize> {
 }
 
 pub(crate) fn run(arguments: &[String]) -> Result<()> {
-    type Part = (&'static str, fn(usize) -> Result<()>);
-    let parts: [Part; 3] =
-        [("setups", compare_setups), ("paths", paths::run), ("new", new_connections::run)];
-    if arguments.iter().any(|argument| parts.iter().all(|(name, _)| name != argument)) {
-        bail!("usage: bench datapath [setups|paths|new]...");
-    }
-    let is_selected =
-        |(name, _): &Part| arguments.is_empty() || arguments.iter().any(|it| it == name);
-    let rounds = rounds(21)?;
-    parts.into_iter().filter(is_selected).try_for_each(|(_, run)| run(rounds))
+    let parts: [Part; 4] = [
+        ("setups", compare_setups),
+        ("paths", paths::run),
+        ("bulk", bulk::run),
+        ("new", new_connections::run),
+    ];
+    run_parts("datapath", &parts, arguments, rounds(21)?)
 }
 
 fn compare_setups(rounds: usize) -> Result<()> {

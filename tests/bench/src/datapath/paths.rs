@@ -20,13 +20,16 @@ pub(super) const FIRST_PORT: u16 = 7000;
 /// By this age, `FAST_PATH=first-packet` has moved a connection to conntrack.
 pub(super) const LONG_CONNECTION_AGE: Duration = Duration::from_secs(6);
 const REQUEST_BYTES: usize = 100;
+const SMALL_MESSAGE_BYTES: usize = 4 << 10;
 const MESSAGE_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Workload {
     /// A request and a one-byte response on a long connection.
     Request,
-    /// The same with a large request.
+    /// The same with a request of 4 KiB.
+    SmallMessage,
+    /// The same with a request of 64 KiB.
     Bulk,
     /// A new connection for one request.
     NewConnection,
@@ -93,6 +96,13 @@ fn connect(listener: &TcpListener, to: SocketAddr) -> Result<[TcpStream; 2]> {
     Ok([TcpStream::connect(to).with_context(|| format!("to {to}"))?, listener.accept()?.0])
 }
 
+/// Returns the client's and the server's socket of a connection that lasts for all rounds.
+fn connect_long(path: &Path, listener: &TcpListener, to: SocketAddr) -> Result<[TcpStream; 2]> {
+    let ends = path.from.run(|| connect(listener, to))??;
+    ends.iter().try_for_each(configure_stream)?;
+    Ok(ends)
+}
+
 fn exchange([client, server]: &mut [TcpStream; 2], request: &mut [u8]) -> Result<()> {
     client.write_all(request)?;
     server.read_exact(request)?;
@@ -101,7 +111,7 @@ fn exchange([client, server]: &mut [TcpStream; 2], request: &mut [u8]) -> Result
 }
 
 /// Returns the CPU time of one `trip` in microseconds, after some that renew the cached flows.
-fn time(count: u32, mut trip: impl FnMut() -> Result<()>) -> Result<f64> {
+pub(super) fn time(count: u32, mut trip: impl FnMut() -> Result<()>) -> Result<f64> {
     (0..count / 8).try_for_each(|_| trip())?;
     let start = cpu_time();
     (0..count).try_for_each(|_| trip())?;
@@ -112,13 +122,14 @@ impl Case {
     pub(super) fn open(path: Path, port: u16) -> Result<Self> {
         let listener = path.to.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))??;
         let to = SocketAddr::new(path.address, port);
-        let connect_long = || -> Result<_> {
-            let ends = path.from.run(|| connect(&listener, to))??;
-            ends.iter().try_for_each(configure_stream)?;
-            Ok(ends)
-        };
-        let (requests, bulk) = (connect_long()?, connect_long()?);
+        let requests = connect_long(&path, &listener, to)?;
+        let bulk = connect_long(&path, &listener, to)?;
         Ok(Self { path, to, listener, requests, bulk })
+    }
+
+    /// Opens another long connection on the same path, for a workload of the caller.
+    pub(super) fn add_connection(&self) -> Result<[TcpStream; 2]> {
+        connect_long(&self.path, &self.listener, self.to)
     }
 
     pub(super) fn measure(&mut self, workload: Workload) -> Result<f64> {
@@ -129,6 +140,9 @@ impl Case {
             match workload {
                 Workload::Request => {
                     time(2000, || exchange(requests, &mut buffer[..REQUEST_BYTES]))
+                }
+                Workload::SmallMessage => {
+                    time(1000, || exchange(requests, &mut buffer[..SMALL_MESSAGE_BYTES]))
                 }
                 Workload::Bulk => time(400, || exchange(bulk, &mut buffer)),
                 Workload::NewConnection => time(200, || {

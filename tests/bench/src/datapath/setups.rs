@@ -10,6 +10,8 @@ use weft_tests::{Cluster, Node, wait_until};
 
 /// Name of the bare underlay in the result table.
 pub(crate) const UNDERLAY: &str = "underlay";
+/// The pod CIDR of `bridged` and `routed`.
+pub(crate) const POD_CIDR: &str = "10.244.0.0/16";
 /// MTU of VXLAN on a 1500-byte underlay.
 const MTU: u16 = 1450;
 /// Link-local gateway of routed pods, which their node answers with proxy ARP.
@@ -122,6 +124,21 @@ pub(crate) fn bridged(name: &'static str, egress: Egress) -> Result<Setup> {
     };
     let (same_node, cross_node) = paths(pod)?;
     Ok(Setup { name, same_node: Some(same_node), cross_node, cluster })
+}
+
+/// Returns `bridged` with flannel's iptables rules and with bridge netfilter, which kube-proxy needs.
+pub(crate) fn flannel(name: &'static str) -> Result<Setup> {
+    let setup = bridged(name, Egress::Closed)?;
+    let rules = format!(
+        "sysctl -w net.bridge.bridge-nf-call-iptables=1
+         iptables -t nat -A POSTROUTING -s {POD_CIDR} ! -d {POD_CIDR} -j MASQUERADE --random-fully
+         iptables -A FORWARD -s {POD_CIDR} -j ACCEPT
+         iptables -A FORWARD -d {POD_CIDR} -j ACCEPT"
+    );
+    for node in setup.cluster.nodes() {
+        node.exec(&["sh", "-ec", &rules])?;
+    }
+    Ok(setup)
 }
 
 /// Imitates Calico: no bridge, a route to each pod's veth, and the same tunnel as in `bridged`.

@@ -6,21 +6,18 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use weft_tests::apiserver::objects;
-use weft_tests::kubernetes::binaries::Binaries;
-use weft_tests::kubernetes::process::Process;
-use weft_tests::ratios::{self, Ratio, Threshold};
+use weft_tests::ratios;
 use weft_tests::services::{endpoint, service, slice};
 use weft_tests::{ApiServer, Cluster, WAIT_TIMEOUT, wait_until};
 
-use super::clusters::{EVERY_FEATURE, OUTSIDE_IP, SLACK, cluster_ip};
+use super::clusters::{EVERY_FEATURE, OUTSIDE_IP, cluster_ip, speedup_ratio};
+use super::kube_proxy::KubeProxies;
 use super::load::in_rotation;
 use super::paths::{Case, FIRST_PORT, LONG_CONNECTION_AGE, WORKLOADS};
 use super::rounds;
-use super::setups::{self, Egress, Path, Setup};
+use super::setups::{self, POD_CIDR, Path, Setup};
 
 const REFERENCE: &str = "flannel";
-const FLANNEL_CIDR: &str = "10.244.0.0/16";
 const OTHER_SERVICES: u8 = 200;
 const WEFT_SETUPS: [&str; 3] = ["Proxy", "default", "all on"];
 
@@ -58,8 +55,8 @@ fn load_balancer_ip(placement: usize) -> IpAddr {
 }
 
 struct Stack {
-    /// The reference's kube-proxies and their API server.
-    _proxies: Option<(Vec<Process>, ApiServer)>,
+    /// Only the reference runs kube-proxy.
+    _proxies: Option<KubeProxies>,
     to_pods: [Path; 2],
     setup: Setup,
 }
@@ -71,46 +68,18 @@ impl Stack {
     }
 
     fn flannel() -> Result<Self> {
-        let mut this = Self::new(setups::bridged(REFERENCE, Egress::Closed)?)?;
+        let mut this = Self::new(setups::flannel(REFERENCE)?)?;
         let cluster = &this.setup.cluster;
-        let address = (cluster.plan.gateway, 0).into();
-        let api = ApiServer::builder().netns(&cluster.underlay()).address(address).start()?;
-        this.put_services(&api, "Proxy")?;
-        let kubeconfig = cluster.directory().join("kube-proxy.conf");
-        api.write_kubeconfig(&kubeconfig)?;
-        let mut proxies = Vec::new();
-        for node in cluster.nodes() {
-            let name = &node.plan.name;
-            api.put(&objects::node(name, node.plan.address))?;
-            let flannel_rules = format!(
-                "sysctl -w net.bridge.bridge-nf-call-iptables=1
-                 iptables -t nat -A POSTROUTING -s {FLANNEL_CIDR} ! -d {FLANNEL_CIDR} -j MASQUERADE --random-fully
-                 iptables -A FORWARD -s {FLANNEL_CIDR} -j ACCEPT
-                 iptables -A FORWARD -d {FLANNEL_CIDR} -j ACCEPT"
-            );
-            node.exec(&["sh", "-ec", &flannel_rules])?;
-            let argv = [
-                Binaries::all()?.path("kube-proxy").display().to_string(),
-                format!("--kubeconfig={}", kubeconfig.display()),
-                format!("--hostname-override={name}"),
-                format!("--cluster-cidr={FLANNEL_CIDR}"),
-                "--conntrack-max-per-core=0".to_owned(),
-                "--iptables-sync-period=1h".to_owned(),
-            ];
-            let log = cluster.directory().join(format!("kube-proxy-{name}.log"));
-            proxies.push(Process::start(Some(&node.netns()), &log, &argv, &[])?);
-            wait_until("kube-proxy's rules", 4 * WAIT_TIMEOUT, || {
-                let rules = node.exec(&["iptables", "-t", "nat", "-S", "KUBE-SERVICES"])?;
-                Ok(rules.contains(&load_balancer_ip(1).to_string()))
-            })?;
-        }
+        let proxies = KubeProxies::start(cluster, POD_CIDR, load_balancer_ip(1), |api| {
+            this.put_services(api, "Proxy")
+        })?;
         let link = cluster.node(1).exec(&["ip", "-j", "link", "show", "eth0"])?;
         let link: Value = serde_json::from_str(&link)?;
         let mac = link[0]["address"].as_str().context("no MAC")?;
         for address in [0, 1].map(load_balancer_ip) {
             cluster.underlay().ip(&format!("neigh add {address} dev br0 lladdr {mac}\n"))?;
         }
-        this._proxies = Some((proxies, api));
+        this._proxies = Some(proxies);
         Ok(this)
     }
 
@@ -197,16 +166,8 @@ pub(crate) fn run() -> Result<()> {
             let times = in_rotation(cases.len(), rounds, |setup| cases[setup].measure(workload))?;
             for ((setup, own), goals) in WEFT_SETUPS.iter().zip(&times[1..]).zip(row.goals) {
                 let what = format!("{}, {workload_name}", row.name);
-                all.push(Ratio {
-                    name: format!("{setup} {what}")
-                        .replace([',', '\''], "")
-                        .replace(' ', "_")
-                        .to_lowercase(),
-                    what: format!("{what}: {REFERENCE} / {setup}"),
-                    rounds: times[0].iter().zip(own).map(|(theirs, own)| theirs / own).collect(),
-                    threshold: Threshold::AtLeast(goals[column]),
-                    slack: SLACK,
-                });
+                let quotient = format!("{REFERENCE} / {setup}");
+                all.push(speedup_ratio(setup, &what, &quotient, [&times[0], own], goals[column]));
             }
         }
     }

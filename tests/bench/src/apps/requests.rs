@@ -2,9 +2,9 @@
 //! server shares one CPU with its load generator, so the result reflects the CPU time of a request.
 
 use std::net::{IpAddr, TcpStream};
-use std::path::{Path as FilePath, PathBuf};
+use std::path::Path as FilePath;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_tests::cpu_pin::pin_to_cpu;
@@ -12,13 +12,10 @@ use weft_tests::kubernetes::process::Process;
 use weft_tests::ratios;
 use weft_tests::{WAIT_TIMEOUT, wait_until};
 
+use super::programs::{self, exec, number_after, postgres_programs, spawn};
 use crate::datapath::clusters::{PLACEMENTS, REFERENCE, ServiceCluster, report};
 use crate::datapath::load::in_rotation;
-use crate::datapath::rounds;
 use crate::datapath::setups::Path;
-
-/// PostgreSQL refuses to run as root. A change of user clears the parent death signal.
-const AS_NOBODY: &str = "setpriv --reuid nobody --regid nogroup --clear-groups --pdeathsig KILL";
 
 struct App {
     name: &'static str,
@@ -34,24 +31,6 @@ const APPS: [App; 3] = [
     App { name: "PostgreSQL", port: 5432, start: start_postgres, measure: measure_postgres },
     App { name: "nginx", port: 80, start: start_nginx, measure: measure_nginx },
 ];
-
-/// No argument in `command` may contain a space.
-fn spawn(netns: &Netns, directory: &FilePath, command: &str) -> Result<Process> {
-    let argv = Vec::from_iter(command.split(' ').map(str::to_owned));
-    Process::start(Some(netns), &directory.with_extension("log"), &argv, &[])
-}
-
-fn exec(netns: &Netns, command: &str) -> Result<String> {
-    netns.exec(&Vec::from_iter(command.split(' ')))
-}
-
-/// Returns the number that follows `label` in the output of a load generator.
-fn number_after(output: &str, label: &str) -> Result<f64> {
-    let (_, rest) =
-        output.rsplit_once(label).with_context(|| format!("no `{label}` in: {output}"))?;
-    let number = rest.trim_start().split([' ', '"', '\n']).next().unwrap_or_default();
-    number.parse().with_context(|| format!("no number after `{label}` in: {output}"))
-}
 
 fn start_redis(netns: &Netns, directory: &FilePath) -> Result<Process> {
     std::fs::create_dir(directory)?;
@@ -69,29 +48,8 @@ fn measure_redis(netns: &Netns, to: IpAddr) -> Result<f64> {
     )
 }
 
-/// Returns the directory with the programs of Debian's newest PostgreSQL.
-fn postgres_programs() -> Result<PathBuf> {
-    let versions = std::fs::read_dir("/usr/lib/postgresql").context("install postgresql")?;
-    Ok(versions.flatten().map(|it| it.path()).max().context("install postgresql")?.join("bin"))
-}
-
 fn start_postgres(netns: &Netns, directory: &FilePath) -> Result<Process> {
-    let programs = postgres_programs()?;
-    let (programs, data) = (programs.display(), directory.display());
-    exec(netns, &format!("install -d -o nobody -m 700 {data}"))?;
-    exec(
-        netns,
-        &format!("{AS_NOBODY} {programs}/initdb --no-sync --auth trust -U postgres {data}"),
-    )?;
-    std::fs::write(directory.join("pg_hba.conf"), "host all all all trust\n")?;
-    let options = "-h 0.0.0.0 -c unix_socket_directories= -c fsync=off -c shared_buffers=32MB";
-    let server =
-        spawn(netns, directory, &format!("{AS_NOBODY} {programs}/postgres -D {data} {options}"))?;
-    wait_until("PostgreSQL", WAIT_TIMEOUT, || {
-        exec(netns, &format!("{programs}/pgbench -h 127.0.0.1 -U postgres --initialize postgres"))
-            .map(|_| true)
-    })?;
-    Ok(server)
+    programs::start_postgres(netns, directory, "--scale 1")
 }
 
 fn measure_postgres(netns: &Netns, to: IpAddr) -> Result<f64> {
@@ -103,10 +61,7 @@ fn measure_postgres(netns: &Netns, to: IpAddr) -> Result<f64> {
 fn start_nginx(netns: &Netns, directory: &FilePath) -> Result<Process> {
     std::fs::create_dir(directory)?;
     std::fs::write(directory.join("index.html"), [b'x'; 1024])?;
-    let config = "daemon off; master_process off; pid pid; events {} \
-                  http { access_log off; server { listen 80; root .; } }";
-    std::fs::write(directory.join("nginx.conf"), config)?;
-    spawn(netns, directory, &format!("nginx -e stderr -p {} -c nginx.conf", directory.display()))
+    programs::start_nginx(netns, directory, "sendfile off;")
 }
 
 fn measure_nginx(netns: &Netns, to: IpAddr) -> Result<f64> {
@@ -138,8 +93,8 @@ fn measure_app(
     })
 }
 
-pub(crate) fn run() -> Result<()> {
-    let (rounds, clusters) = (rounds(11)?, ServiceCluster::start_all(&APPS.map(|app| app.port))?);
+pub(super) fn run(rounds: usize) -> Result<()> {
+    let clusters = ServiceCluster::start_all(&APPS.map(|app| app.port))?;
     // The servers and the load generators inherit this.
     pin_to_cpu()?;
     println!("Median requests per second of `{REFERENCE}`, and weft's speedup over it\n");
