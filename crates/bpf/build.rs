@@ -25,7 +25,7 @@ fn main() -> Result<()> {
     }
     let mut out = format!("const CONSTANTS: u32 = {CONSTANTS};\n");
     println!("cargo:rerun-if-changed=c");
-    for name in ["fastpath", "first_packet"] {
+    for name in ["fastpath", "direct", "first_packet"] {
         let items = convert(Object::parse(&std::fs::read(format!("c/{name}.o"))?)?)?;
         writeln!(out, "pub(crate) mod {name} {{ use super::*; {items} }}")?;
     }

@@ -25,6 +25,11 @@
 #define ADDR_WORDS 1
 #endif
 
+// Whether the programs also forward flows that leave or enter by the uplink. See uplink.h.
+#ifndef HAS_UPLINK_FLOWS
+#define HAS_UPLINK_FLOWS 0
+#endif
+
 #define NSEC_PER_MSEC 1000000ULL
 #define NSEC_PER_SEC 1000000000ULL
 
@@ -40,7 +45,8 @@ struct config {
     __u64 learn_priority;
     __u64 redirect_peer;
     __u64 flow_ttl_ns;
-    __u64 max_bypass_len;
+    // Packets up to this IP length are assumed to fit every pod, and the path to every peer.
+    __u64 max_small_len;
 };
 
 const volatile struct config config SEC(".rodata") __weak = {};
@@ -55,6 +61,11 @@ const volatile struct config config SEC(".rodata") __weak = {};
             : "i"(offsetof(struct config, field)));                                                \
         value;                                                                                     \
     })
+
+static __always_inline __u64 max(__u64 a, __u64 b)
+{
+    return a > b ? a : b;
+}
 
 // The IP header is not aligned in a frame, so the compiler would access its fields in pieces. The
 // following functions use whole words, which the verifier allows in packets on x86 and arm64.

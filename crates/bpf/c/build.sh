@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Compiles the eBPF programs to two objects, which are committed so that building weft needs no clang.
+# Compiles the eBPF programs to three objects, which are committed so that building weft needs no clang.
 # usage: build.sh           format the sources, and rebuild the objects
 #        build.sh --check   fail if an object is outdated, or if formatting or lints are off
 # The objects depend on the versions of clang and of the headers, which are those of Debian 12. They
@@ -15,34 +15,38 @@ target=(--target=bpfel -mcpu=v2 -O2 -g)
 flags=("${target[@]}" -std=gnu17 -ffreestanding -fno-strict-aliasing -fdebug-compilation-dir=.
     -idirafter "/usr/include/$(gcc -print-multiarch)" -Wall -Wextra -Wshadow -Werror)
 
-compile() { # NAME
+compile() { # OBJECT SOURCE FLAG...
     for ipv6 in 0 1; do
-        clang-19 "${flags[@]}" -DIPV6=$ipv6 -emit-llvm -c "$1.c" -o "$work/$ipv6.bc"
+        clang-19 "${flags[@]}" "${@:3}" -DIPV6=$ipv6 -emit-llvm -c "$2" -o "$work/$ipv6.bc"
     done
-    llvm-link-19 "$work/0.bc" "$work/1.bc" -o "$work/$1.bc"
+    llvm-link-19 "$work/0.bc" "$work/1.bc" -o "$work/linked.bc"
     # There, clang does not find the sources, so the BTF has no copy of their lines. build.rs reads them.
-    (cd "$work" && clang-19 "${target[@]}" -Xclang -disable-llvm-passes -c "$1.bc" -o "$1.o")
+    (cd "$work" && clang-19 "${target[@]}" -Xclang -disable-llvm-passes -c linked.bc -o "$1")
     # Removes DWARF, and keeps BTF.
-    llvm-strip-19 --strip-debug "$work/$1.o"
+    llvm-strip-19 --strip-debug "$work/$1"
 }
 
-check() { # NAME
+check() { # OBJECT SOURCE FLAG...
     # The static analyzer skips functions in included files, so it gets the programs' files directly.
-    mapfile -t programs < <(sed -n 's/^#include "\(.*\)"/\1/p' "$1.c")
+    mapfile -t programs < <(sed -n 's/^#include "\(.*\)"/\1/p' "$2")
     for ipv6 in 0 1; do
-        clang-tidy-19 --quiet "${programs[@]}" -- "${flags[@]}" -DIPV6=$ipv6 -fno-caret-diagnostics
+        clang-tidy-19 --quiet "${programs[@]}" -- "${flags[@]}" "${@:3}" -DIPV6=$ipv6 -fno-caret-diagnostics
     done
-    if ! cmp --quiet "$work/$1.o" "$1.o"; then
-        echo "$PWD/$1.o does not match its sources: run \`make bpf\` on Debian 12" >&2
+    if ! cmp --quiet "$work/$1" "$1"; then
+        echo "$PWD/$1 does not match its sources: run \`make bpf\` on Debian 12" >&2
         exit 1
     fi
 }
 
+build() { # OBJECT SOURCE FLAG...
+    compile "$@"
+    if [ "$mode" = --check ]; then check "$@"; else cp "$work/$1" .; fi
+}
+
+mode=${1:-}
 format=(-i)
-[ "${1:-}" != --check ] || format=(--dry-run --Werror)
+[ "$mode" != --check ] || format=(--dry-run --Werror)
 clang-format-19 "${format[@]}" ./*.[ch] first_packet/*.[ch]
-for name in fastpath first_packet; do
-    [ $name = fastpath ] || flags+=(-DFIRST_PACKET)
-    compile $name
-    if [ "${1:-}" = --check ]; then check $name; else cp "$work/$name.o" .; fi
-done
+build fastpath.o fastpath.c
+build direct.o fastpath.c -DHAS_UPLINK_FLOWS
+build first_packet.o first_packet.c -DHAS_UPLINK_FLOWS -DFIRST_PACKET

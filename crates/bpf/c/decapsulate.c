@@ -1,6 +1,7 @@
-// The ingress program on the uplink. See decapsulate.h.
+// The ingress program on the uplink. See decapsulate.h and uplink.h.
 
 #include "decapsulate.h"
+#include "uplink.h"
 
 SEC("classifier")
 int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
@@ -14,7 +15,7 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
         return TC_ACT_UNSPEC;
     const struct outer_headers *headers = pull_tunnel_packet(skb, MIN_TCP_LEN);
     if (!headers)
-        return TC_ACT_UNSPEC;
+        return HAS_UPLINK_FLOWS ? forward_from_uplink(skb, &flow) : TC_ACT_UNSPEC;
     const struct peer *peer = find_sender(skb, headers);
     if (!peer)
         return TC_ACT_UNSPEC;
@@ -26,9 +27,8 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
         !parse_frame(skb, frame, tunnel_ifindex, &flow.key, &tcp_flags))
         return queue_for_device(skb, last_tag);
     struct flow_entry *entry = tcp_flags ? NULL : find_valid_flow(skb, frame, &flow, &now);
-    if (!entry || flow.next_hop != NEXT_HOP_POD || hop_limit(frame) <= 1 ||
-        queue_of(*last_tag) != QUEUE_NONE)
-        return decapsulate_to_backlog(skb, frame, tunnel_ifindex, last_tag);
+    if (!entry || queue_of(*last_tag) != QUEUE_NONE || !may_deliver(skb, frame, entry, &flow))
+        return pass_to_device(skb, frame, tunnel_ifindex, last_tag);
     if (!remove_outer_headers(skb))
         return queue_for_device(skb, last_tag);
 

@@ -1,4 +1,4 @@
-// Decapsulates small packets on the uplink. Those of known flows go to their pod, and the others
+// Decapsulates packets on the uplink. Those of known flows go to their pod. Other small packets
 // continue on the slow path as if the VXLAN device had received them.
 //
 // The outer packets bypass the host's firewall and IPsec. So another packet between the same
@@ -14,6 +14,9 @@
 // These flags are newer (Linux 6.3) than the kernel headers of Debian 12.
 #define BPF_F_ADJ_ROOM_DECAP_L3_IPV4 (1ULL << 7)
 #define BPF_F_ADJ_ROOM_DECAP_L3_IPV6 (1ULL << 8)
+// Removes the tunnel from a packet's GSO type. Otherwise a pod that routes the packet, as to a VM,
+// would have to segment it in software. Linux 6 rejects this flag, so GSO packets use the device.
+#define BPF_F_ADJ_ROOM_DECAP_L4_UDP (1ULL << 10)
 
 // Returns the outer headers of a packet of weft's tunnel, with `inner_len` more bytes in the linear
 // data. Returns NULL for other packets, for most within a few instructions, because this runs for
@@ -38,14 +41,18 @@ static __always_inline const struct outer_headers *pull_tunnel_packet(struct __s
     return is_linear(skb, headers, OUTER_LEN) && is_tunnel_packet(headers) ? headers : NULL;
 }
 
+static __always_inline bool is_small_packet(const struct __sk_buff *skb)
+{
+    return !skb->gso_size && skb->len <= OUTER_LEN + ETH_HLEN + CONFIG(max_small_len);
+}
+
 // Returns whether the packet has any property that the host's stack or the VXLAN device acts on.
 static __always_inline bool needs_device(const struct __sk_buff *skb,
                                          const struct outer_headers *headers)
 {
-    return skb->pkt_type != PACKET_HOST || skb->mark || skb->vlan_present || skb->gso_size ||
-           skb->len > OUTER_LEN + CONFIG(max_bypass_len) || headers->ip.tos & INET_ECN_MASK ||
-           is_fragment(headers->ip.frag_off) || headers->udp.check ||
-           headers->ip.tot_len != length_from(skb, ETH_HLEN) ||
+    return skb->pkt_type != PACKET_HOST || skb->mark || skb->vlan_present ||
+           headers->ip.tos & INET_ECN_MASK || is_fragment(headers->ip.frag_off) ||
+           headers->udp.check || headers->ip.tot_len != length_from(skb, ETH_HLEN) ||
            headers->udp.len != length_from(skb, offsetof(struct outer_headers, udp));
 }
 
@@ -65,8 +72,10 @@ static __always_inline bool is_accepted(const struct peer *peer,
 // Returns false, without changing the packet, if the kernel cannot remove the outer headers.
 static __always_inline bool remove_outer_headers(struct __sk_buff *skb)
 {
-    const __u64 flags = IPV6 ? BPF_F_ADJ_ROOM_DECAP_L3_IPV6 : BPF_F_ADJ_ROOM_DECAP_L3_IPV4;
+    __u64 flags = IPV6 ? BPF_F_ADJ_ROOM_DECAP_L3_IPV6 : BPF_F_ADJ_ROOM_DECAP_L3_IPV4;
 
+    if (skb->gso_size)
+        flags |= BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_DECAP_L4_UDP;
     if (bpf_skb_adjust_room(skb, -(__s32)OUTER_LEN, BPF_ADJ_ROOM_MAC, flags))
         return false;
     // The frame keeps the outer Ethernet header.
@@ -105,12 +114,31 @@ static __always_inline int queue_for_device(struct __sk_buff *skb, __u64 *last_t
     return TC_ACT_UNSPEC;
 }
 
-// Lets the inner packet arrive on the VXLAN device, through the CPU's backlog queue.
-static __always_inline int decapsulate_to_backlog(struct __sk_buff *skb, const struct frame *frame,
-                                                  __u32 tunnel_ifindex, __u64 *last_tag)
+// Returns whether the packet is a large TCP segment that the NIC's driver has not merged, and that
+// others will follow. The VXLAN device's GRO merges those.
+static __always_inline bool needs_merging(const struct __sk_buff *skb, const struct frame *frame)
+{
+    return !skb->gso_size && !is_small_packet(skb) && l4_protocol(frame) == IPPROTO_TCP &&
+           is_linear(skb, frame, MIN_TCP_LEN) && !frame->tcp.psh;
+}
+
+// Returns whether a packet may go directly to the pod of its busy flow.
+static __always_inline bool may_deliver(const struct __sk_buff *skb, const struct frame *frame,
+                                        const struct flow_entry *entry, const struct flow *flow)
+{
+    return flow->next_hop == NEXT_HOP_POD && !needs_merging(skb, frame) &&
+           may_forward_busy(frame, segment_len(skb, frame, OUTER_LEN), entry, flow);
+}
+
+// Lets the inner packet arrive on the VXLAN device: a small one through the CPU's backlog queue,
+// and a large one through the device's GRO queue.
+static __always_inline int pass_to_device(struct __sk_buff *skb, const struct frame *frame,
+                                          __u32 tunnel_ifindex, __u64 *last_tag)
 {
     struct macs macs __aligned(4);
 
+    if (!is_small_packet(skb))
+        return queue_for_device(skb, last_tag);
     copy32(&macs, &frame->macs, sizeof(macs));
     if (!remove_outer_headers(skb))
         return queue_for_device(skb, last_tag);

@@ -1,9 +1,9 @@
-// Encapsulates small packets and redirects them to the uplink, bypassing the VXLAN device.
+// Encapsulates packets and redirects them to the uplink, bypassing the VXLAN device.
 //
 // The outer headers are learned for each peer. While they are not current, a packet enters the
 // VXLAN device and leaves a per-CPU departure record; learn_outer() then sees the encapsulated
 // packet on the uplink. So nothing is learned if the host encrypts, marks, drops or redirects the
-// outer packets.
+// outer packets, or if it fragments them.
 #pragma once
 
 #include "peers.h"
@@ -12,15 +12,18 @@
 // Describes the packet to the NIC as the VXLAN device does.
 #define ENCAP_FLAGS                                                                                \
     (BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH |    \
-     BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN))
+     BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN) | BPF_F_ADJ_ROOM_FIXED_GSO)
+
+// The longest frame, before segmentation, whose outer IP length fits in 16 bits.
+#define MAX_INNER_LEN (0xffff + ETH_HLEN - OUTER_LEN)
 
 static __always_inline bool may_bypass_device(const struct __sk_buff *skb)
 {
     const struct frame *frame = skb_data(skb);
 
     // ECN bits would have to be copied to the outer header.
-    return state.tunnel_ifindex && !skb->gso_size && skb->len <= CONFIG(max_bypass_len) &&
-           is_linear(skb, frame, L4_OFFSET) && !has_ecn_bits(frame);
+    return state.tunnel_ifindex && skb->len <= MAX_INNER_LEN && is_linear(skb, frame, L4_OFFSET) &&
+           !has_ecn_bits(frame);
 }
 
 static __always_inline __sum16 ip_checksum(const void *header)
@@ -73,14 +76,14 @@ static __always_inline void write_outer_headers(struct __sk_buff *skb, const str
 }
 
 // Encapsulates a packet for the peer `daddr`, and returns the uplink's ifindex. Returns 0, without
-// changing the packet, if it needs the VXLAN device.
-static __always_inline __u32 encapsulate(struct __sk_buff *skb, __be32 daddr,
+// changing the packet, if it needs the VXLAN device. `len` is its segment_len().
+static __always_inline __u32 encapsulate(struct __sk_buff *skb, __u64 len, __be32 daddr,
                                          const struct macs *inner_macs, __u64 now)
 {
     const struct peer *peer = lookup_peer(daddr);
     struct outer outer;
 
-    if (!peer || !read_outer(peer, daddr, now, TUNNEL_BYPASS_TTL, &outer))
+    if (!peer || !read_outer(peer, daddr, now, TUNNEL_BYPASS_TTL, &outer) || len > peer->max_len)
         return 0;
     __be16 sport = tunnel_source_port(bpf_get_hash_recalc(skb));
     // The helper fails if the pod has already encapsulated the packet.
@@ -93,7 +96,7 @@ static __always_inline __u32 encapsulate(struct __sk_buff *skb, __be32 daddr,
 }
 
 // Lets learn_outer() recognize the packet once the VXLAN device has encapsulated it.
-static __always_inline void record_departure(struct __sk_buff *skb, __be32 daddr)
+static __always_inline void record_departure(struct __sk_buff *skb, __u64 len, __be32 daddr)
 {
     struct cpu_records *records = lookup_records();
 
@@ -102,6 +105,7 @@ static __always_inline void record_departure(struct __sk_buff *skb, __be32 daddr
     records->last_departure.daddr = daddr;
     records->last_departure.skb_hash = bpf_get_hash_recalc(skb);
     records->last_departure.len = skb->len;
+    records->last_departure.segment_len = len;
 }
 
 // Returns whether the packet has CHECKSUM_COMPLETE, which would be wrong after encapsulation.
@@ -123,15 +127,16 @@ static __always_inline int bypass_or_enter_device(struct __sk_buff *skb)
         (l4_protocol(frame) != IPPROTO_TCP && l4_protocol(frame) != IPPROTO_UDP) ||
         !may_bypass_device(skb))
         return TC_ACT_UNSPEC;
+    __u64 len = segment_len(skb, frame, 0);
     copy32(&macs, &frame->macs, sizeof(macs));
     keep_on_stack(&macs);
     // Packets on a detour have another VNI.
     if (!get_tunnel_key(skb, &key, 0) || key.tunnel_id != CONFIG(vni) || has_checksum_complete(skb))
         return TC_ACT_UNSPEC;
     __be32 daddr = bpf_htonl(key.local_ipv4);
-    __u32 uplink = encapsulate(skb, daddr, &macs, bpf_ktime_get_coarse_ns());
+    __u32 uplink = encapsulate(skb, len, daddr, &macs, bpf_ktime_get_coarse_ns());
     if (uplink)
         return (int)bpf_redirect(uplink, 0);
-    record_departure(skb, daddr);
+    record_departure(skb, len, daddr);
     return TC_ACT_UNSPEC;
 }

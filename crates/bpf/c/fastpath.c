@@ -1,5 +1,5 @@
 // The eBPF programs of the fast path. build.sh compiles this file once for each IP family, and
-// links both results into fastpath.o.
+// links both results into fastpath.o. For DIRECT_ROUTING, it builds direct.o with HAS_UPLINK_FLOWS.
 //
 // forward() runs at ingress from a pod or the tunnel, and redirects the packets of known flows to
 // their destination. learn_pod() and learn_tunnel() run at egress on the slow path, and add a flow
@@ -10,7 +10,7 @@
 // forward() keeps a per-CPU arrival record of the last packet that it passed to the slow path, and
 // the learning programs compare the outgoing packet with that record.
 //
-// Small packets bypass the VXLAN device on both paths. forward() and learn_tunnel() encapsulate
+// Packets bypass the VXLAN device on both paths. forward() and learn_tunnel() encapsulate
 // them with the headers that learn_outer() has seen on the uplink, and decapsulate() receives them.
 
 #include "decapsulate.c"

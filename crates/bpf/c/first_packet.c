@@ -7,4 +7,4 @@
 #include "first_packet/export.c"
 #include "first_packet/forward.c"
 #include "first_packet/learn.c"
-#include "first_packet/learn_outer.c"
+#include "learn_outer.c"

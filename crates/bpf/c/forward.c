@@ -1,6 +1,6 @@
 // The ingress program on pods' veths and on the VXLAN device, which forwards known flows.
 
-#include "forward.h"
+#include "uplink.h"
 
 SEC("classifier")
 int PER_FAMILY(forward)(struct __sk_buff *skb)
@@ -16,9 +16,12 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
     if (tcp_flags && end_flow(skb, frame, &flow.key, tcp_flags))
         return pass_without_arrival();
     struct flow_entry *entry = tcp_flags ? NULL : find_valid_flow(skb, frame, &flow, &now);
-    if (!entry || !may_forward_busy(skb, frame, entry, &flow))
+    if (!entry)
+        return pass_with_arrival(skb, frame, &flow.key);
+    __u64 len = segment_len(skb, frame, 0);
+    if (!may_forward_busy(frame, len, entry, &flow) || !is_route_current(&flow, now))
         return pass_with_arrival(skb, frame, &flow.key);
     if (!count_and_rewrite(skb, frame, entry, &flow))
         return TC_ACT_SHOT;
-    return transmit(skb, &flow, now);
+    return transmit(skb, len, &flow, now);
 }

@@ -5,34 +5,27 @@
 #include "receive_queues.h"
 #include "resets.h"
 
-// Packets above the MTU of the tunnel, or of the pods, take the slow path, which fragments them or
-// replies with ICMP "too big". (The bpf_check_mtu helper is only for GPL programs.)
-static __always_inline bool fits_mtu(const struct __sk_buff *skb, const struct frame *frame,
-                                     const struct flow *flow)
+// Returns whether a packet with this segment_len() may be forwarded. Packets above the MTU of the
+// tunnel, or of the pods, take the slow path, which fragments them or replies with ICMP "too big".
+// (The bpf_check_mtu helper is only for GPL programs.)
+static __always_inline bool may_forward(const struct frame *frame, __u64 len,
+                                        const struct flow *flow)
 {
     __u64 mtu = state.pod_mtu;
 
     if (flow->next_hop != NEXT_HOP_POD)
         mtu = state.tunnel_mtu;
-    return segment_len(skb, frame) <= mtu;
+    // On the uplink, only the flow's own limit applies.
+    if (HAS_UPLINK_FLOWS && flow->next_hop == NEXT_HOP_UPLINK)
+        mtu = ~0U;
+    return hop_limit(frame) > 1 && len <= mtu;
 }
 
-static __always_inline bool may_forward(const struct __sk_buff *skb, const struct frame *frame,
-                                        const struct flow *flow)
-{
-    return hop_limit(frame) > 1 && fits_mtu(skb, frame, flow);
-}
-
-// `state.pod_mtu` is outdated until the agent notices that an MTU was lowered. TCP follows the new
-// MSS or retransmits, but a datagram would be lost. So a datagram to a pod also takes the slow path
-// if it is larger than those that the slow path has delivered for its flow.
-static __always_inline bool may_forward_busy(const struct __sk_buff *skb, const struct frame *frame,
+static __always_inline bool may_forward_busy(const struct frame *frame, __u64 len,
                                              const struct flow_entry *entry,
                                              const struct flow *flow)
 {
-    return may_forward(skb, frame, flow) &&
-           (flow->next_hop != NEXT_HOP_POD ||
-            large_datagram_len(skb, &flow->key) <= entry->max_datagram_len);
+    return len <= entry->max_len && may_forward(frame, len, flow);
 }
 
 // Sets the tunnel key the same way as the routes do.
@@ -108,13 +101,17 @@ static __always_inline struct flow_entry *find_valid_flow(const struct __sk_buff
     return read_flow(entry, key_hash, flow, now) ? entry : NULL;
 }
 
-// Sends a packet whose headers have been rewritten to the flow's next hop.
-static __always_inline int transmit(struct __sk_buff *skb, const struct flow *flow, __u64 now)
+// Sends a packet whose headers have been rewritten to the flow's next hop. `len` is its
+// segment_len().
+static __always_inline int transmit(struct __sk_buff *skb, __u64 len, const struct flow *flow,
+                                    __u64 now)
 {
     if (flow->next_hop == NEXT_HOP_POD)
         return deliver_to_pod(skb, flow);
+    if (HAS_UPLINK_FLOWS && flow->next_hop == NEXT_HOP_UPLINK)
+        return (int)bpf_redirect(flow->egress.ifindex, 0);
     if (flow->next_hop == NEXT_HOP_TUNNEL4 && may_bypass_device(skb)) {
-        __u32 uplink = encapsulate(skb, bpf_htonl(flow->remote[0]), &flow->macs, now);
+        __u32 uplink = encapsulate(skb, len, bpf_htonl(flow->remote[0]), &flow->macs, now);
 
         if (uplink)
             return (int)bpf_redirect(uplink, 0);

@@ -59,10 +59,25 @@ static __always_inline enum next_hop read_tunnel_key(struct __sk_buff *skb, stru
     return key.tunnel_id == CONFIG(vni) ? next_hop : NEXT_HOP_ROUTED;
 }
 
+// Every path carries an IP packet of this length (RFC 791).
+#define MIN_PATH_MTU 576
+
+// Returns the highest segment_len() with which a flow may take the fast path, after the slow path
+// has forwarded a packet of the length `len`.
+static __always_inline __u32 max_flow_len(const struct flow *flow, enum side side, __u64 len)
+{
+    // The agent does not know the MTUs of the routes behind the uplink.
+    if (side == SIDE_UPLINK)
+        return max(len, MIN_PATH_MTU);
+    // `state.pod_mtu` is outdated until the agent notices that an MTU was lowered. TCP follows the
+    // new MSS or retransmits, but a datagram would be lost.
+    if (side == SIDE_POD && flow->key.ifindex & UDP_BIT)
+        return max(len, CONFIG(max_small_len));
+    return ~0U;
+}
+
 // Stores a flow in the table, unless another flow has recently been learned in its slot.
-// `len` is the large_datagram_len() of the packet that the flow is learned from or, on the uplink,
-// its segment_len(). `next_sequence` is its sequence_end(), or 0.
-static __always_inline void store_flow(struct flow *flow, __u64 len, __u32 next_sequence)
+static __always_inline void store_flow(struct flow *flow, __u32 max_len, __u32 next_sequence)
 {
     keep_on_stack(flow);
     __u64 key_hash = hash_key(&flow->key);
@@ -77,12 +92,9 @@ static __always_inline void store_flow(struct flow *flow, __u64 len, __u32 next_
     }
     if (!is_known || !entry->next_sequence)
         entry->next_sequence = next_sequence;
-    if (flow->next_hop == NEXT_HOP_POD &&
-        (!is_known || entry->flow.egress.ifindex != flow->egress.ifindex ||
-         len > entry->max_datagram_len))
-        entry->max_datagram_len = len;
-    if (flow->next_hop == NEXT_HOP_UPLINK)
-        entry->max_segment_len = len;
+    if (!is_known || flow->next_hop != NEXT_HOP_POD ||
+        entry->flow.egress.ifindex != flow->egress.ifindex || max_len > entry->max_len)
+        entry->max_len = max_len;
     flow->hash = hash_flow(flow, key_hash);
     copy64(&entry->flow, flow, sizeof(*flow));
     state.last_learned = flow->learned_at;
@@ -142,7 +154,7 @@ static __always_inline void learn_flow(struct __sk_buff *skb, enum side side)
         return;
     if (!complete_flow(skb, frame, side, &flow))
         return;
-    __u64 len = side == SIDE_UPLINK ? segment_len(skb, frame) : large_datagram_len(skb, &flow.key);
     bool is_tcp = !(flow.key.ifindex & UDP_BIT) && is_linear(skb, frame, MIN_TCP_LEN);
-    store_flow(&flow, len, is_tcp ? sequence_end(frame) : 0);
+    store_flow(&flow, max_flow_len(&flow, side, segment_len(skb, frame, 0)),
+               is_tcp ? sequence_end(frame) : 0);
 }

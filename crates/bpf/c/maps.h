@@ -52,7 +52,7 @@ enum next_hop {
     NEXT_HOP_POD = 0,
     // Into the tunnel, to the endpoint that a route lookup yields.
     NEXT_HOP_ROUTED = 1,
-    // Out of the uplink, without a tunnel. See first_packet/external.h.
+    // Out of the uplink, without a tunnel. See uplink.h.
     NEXT_HOP_UPLINK = 2,
     // Into the tunnel, to the IPv4 or IPv6 endpoint that is stored in the entry.
     NEXT_HOP_TUNNEL4 = 4,
@@ -79,12 +79,8 @@ struct flow {
 
 struct flow_entry {
     struct flow flow;
-    union {
-        // For a flow out of the uplink: the segment_len() of the packet that it was learned from.
-        __u32 max_segment_len;
-        // For a flow to a pod: the highest large_datagram_len() that the slow path has delivered.
-        __u32 max_datagram_len;
-    };
+    // Packets with a higher segment_len() take the slow path. See max_flow_len().
+    __u32 max_len;
     // The next sequence number of a TCP flow, from when it is learned until its FIN or RST.
     // Otherwise 0. See resets.h.
     __u32 next_sequence;
@@ -110,13 +106,14 @@ struct arrival {
     struct tuple key;
 };
 
-// The last small packet that entered the VXLAN device.
+// The last packet that entered the VXLAN device.
 struct departure {
     // The peer's address.
     __be32 daddr;
     __u32 skb_hash;
     // The length of the inner frame, or 0 if there is no record.
-    __u64 len;
+    __u32 len;
+    __u32 segment_len;
 };
 
 struct cpu_records {

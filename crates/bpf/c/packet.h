@@ -51,6 +51,16 @@ static __always_inline bool is_linear(const struct __sk_buff *skb, const void *s
     return start + len <= (const void *)(long)skb->data_end;
 }
 
+// Returns the frame, with its transport header in the linear data.
+static __always_inline const struct frame *pull_headers(struct __sk_buff *skb)
+{
+    __u32 len = skb->len;
+
+    if (!is_linear(skb, skb_data(skb), TCP_HEADERS_LEN))
+        bpf_skb_pull_data(skb, len < TCP_HEADERS_LEN ? len : TCP_HEADERS_LEN);
+    return skb_data(skb);
+}
+
 static __always_inline bool is_fragment(__be16 frag_off)
 {
     return frag_off & bpf_htons(IP_MF | IP_OFFSET);
@@ -84,29 +94,19 @@ static __always_inline bool has_ecn_bits(const struct frame *frame)
 }
 
 // Returns the IP length of a packet, or of its GSO segments. Returns more than any MTU if that is
-// unknown.
-static __always_inline __u64 segment_len(const struct __sk_buff *skb, const struct frame *frame)
+// unknown. `offset` is the length of the outer headers before `frame`.
+static __always_inline __u64 segment_len(const struct __sk_buff *skb, const struct frame *frame,
+                                         __u64 offset)
 {
     __u64 payload = skb->gso_size;
 
     if (!payload)
-        return (__u64)skb->len - ETH_HLEN;
+        return (__u64)skb->len - offset - ETH_HLEN;
     if (l4_protocol(frame) == IPPROTO_UDP)
         return sizeof(frame->ip) + sizeof(frame->udp) + payload;
     if (!is_linear(skb, frame, MIN_TCP_LEN))
         return ~0U;
     return sizeof(frame->ip) + frame->tcp.doff * 4ULL + payload;
-}
-
-// Returns the IP length of a UDP packet, or of its GSO segments. Returns 0 for TCP, and for
-// datagrams that are small enough to bypass the VXLAN device.
-static __always_inline __u64 large_datagram_len(const struct __sk_buff *skb,
-                                                const struct tuple *key)
-{
-    if (!(key->ifindex & UDP_BIT))
-        return 0;
-    __u64 frame_len = skb->gso_size ? MIN_UDP_LEN + skb->gso_size : skb->len;
-    return frame_len > CONFIG(max_bypass_len) ? frame_len - ETH_HLEN : 0;
 }
 
 // Returns the values of `ip_start` and `after_ports` in the arrival record.

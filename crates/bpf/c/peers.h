@@ -19,6 +19,9 @@ struct peer {
     __u64 learned_at;
     // When a packet from the peer last passed the host's firewall, XORed with hash_addresses().
     __u64 accepted_at;
+    // The highest segment_len() that is known to leave the uplink unfragmented. The route to the
+    // peer may have a smaller MTU than the uplink.
+    __u64 max_len;
 };
 
 struct {
@@ -39,7 +42,7 @@ static __always_inline __u64 hash_outer(struct outer *outer)
     return hash64(outer, sizeof(*outer));
 }
 
-static __always_inline void store_outer(struct outer *outer)
+static __always_inline void store_outer(struct outer *outer, __u64 len)
 {
     __u64 learned_at = bpf_ktime_get_coarse_ns() ^ hash_outer(outer);
     struct peer *peer = lookup_peer(outer->daddr);
@@ -47,6 +50,7 @@ static __always_inline void store_outer(struct outer *outer)
     if (!peer)
         return;
     copy64(&peer->outer, outer, sizeof(*outer));
+    peer->max_len = max(len, CONFIG(max_small_len));
     peer->learned_at = learned_at;
 }
 

@@ -9,9 +9,9 @@ use weft_proto::Family;
 /// conntrack entry does not expire and rules of other software take effect.
 pub const FLOW_TTL: Duration = Duration::from_secs(10);
 
-/// The longest frame that bypasses the VXLAN device. For longer frames, the device's GRO gains more
-/// than the device costs.
-pub const MAX_BYPASS_LEN: u32 = 1024;
+/// The IP length of a *small* packet, whose frame has up to 1 kB. Such packets are assumed to fit every pod
+/// and the path to every peer, and gain nothing from the VXLAN device's GRO.
+pub(crate) const MAX_SMALL_LEN: u32 = 1010;
 
 /// Number of flow table entries. Each direction of a connection needs one. The table takes 3 MiB of
 /// kernel memory for IPv4, and 4.5 MiB for IPv6. The hash of a flow's key selects a single slot; if
@@ -175,6 +175,7 @@ pub(crate) mod tests {
             learn_priority: 0,
             redirect_peer: false,
             first_packet: false,
+            direct_routing: false,
         };
         let names = config.constants().map(|(name, _)| name);
         assert_members(

@@ -5,7 +5,7 @@ use weft_proto::Family;
 use weft_proto::names::VNI;
 
 use crate::bundle::{Bundle, MapSpec, ProgramSpec, TcxHook};
-use crate::layout::{FLOW_TTL, MAX_BYPASS_LEN, nanoseconds};
+use crate::layout::{FLOW_TTL, MAX_SMALL_LEN, nanoseconds};
 use crate::line_info::SourceLine;
 use crate::loader::map_reference;
 
@@ -34,8 +34,8 @@ pub(crate) struct TableObjects {
     export: ProgramSpec<'static>,
 }
 
-// Defines `CONSTANTS`, and the modules `fastpath` and `first_packet` with `BTF`, `SHARED`, `V4` and
-// `V6`. The second also has `TABLE_V4` and `TABLE_V6`.
+// Defines `CONSTANTS`, and the modules `fastpath`, `direct` and `first_packet` with `BTF`, `SHARED`, `V4`
+// and `V6`. The last one also has `TABLE_V4` and `TABLE_V6`.
 include!(concat!(env!("OUT_DIR"), "/object.rs"));
 
 /// The parameters of the fast path's eBPF programs.
@@ -55,6 +55,8 @@ pub struct Config {
     pub redirect_peer: bool,
     /// Whether to use the programs that also forward new connections.
     pub first_packet: bool,
+    /// Whether the programs must also forward flows over the uplink, as those for `first_packet` always do.
+    pub direct_routing: bool,
 }
 
 impl Config {
@@ -72,7 +74,7 @@ impl Config {
             ("learn_priority", self.learn_priority.into()),
             ("redirect_peer", self.redirect_peer.into()),
             ("flow_ttl_ns", nanoseconds(FLOW_TTL)),
-            ("max_bypass_len", MAX_BYPASS_LEN.into()),
+            ("max_small_len", MAX_SMALL_LEN.into()),
         ]
     }
 }
@@ -85,6 +87,8 @@ pub fn build_bundle(config: Config) -> Vec<u8> {
     let (mut bundle, mut families) = (Bundle::default(), Vec::new());
     let (btf, shared, by_family) = if config.first_packet {
         (first_packet::BTF, first_packet::SHARED, [&first_packet::V4, &first_packet::V6])
+    } else if config.direct_routing {
+        (direct::BTF, direct::SHARED, [&direct::V4, &direct::V6])
     } else {
         (fastpath::BTF, fastpath::SHARED, [&fastpath::V4, &fastpath::V6])
     };

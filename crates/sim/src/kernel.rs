@@ -165,7 +165,6 @@ fn node_facts(agent: &Agent) -> NodeFacts {
         rp_filter_all: 1,
         accepts_ra: Vec::new(),
         lightweight: true,
-        fast_path: false,
         avoids_anycast: false,
     }
 }

@@ -1,7 +1,8 @@
-// The ingress program on the uplink. See ../decapsulate.h and external.h.
+// The ingress program on the uplink. See ../decapsulate.h and ../uplink.h.
 
+#include "../decapsulate.h"
+#include "../uplink.h"
 #include "apply.h"
-#include "external.h"
 
 // Records a packet that does not belong to a busy flow. Returns false if it needs the slow path.
 static __always_inline bool track_packet(struct __sk_buff *skb, const struct frame *frame,
@@ -29,7 +30,7 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
         return TC_ACT_UNSPEC;
     const struct outer_headers *headers = pull_tunnel_packet(skb, TCP_HEADERS_LEN);
     if (!headers)
-        return forward_external(skb, &plan.flow);
+        return forward_from_uplink(skb, &plan.flow);
     const struct peer *peer = find_sender(skb, headers);
     if (!peer)
         return TC_ACT_UNSPEC;
@@ -44,9 +45,9 @@ int PER_FAMILY(decapsulate)(struct __sk_buff *skb)
     // The program on the VXLAN device ends busy flows.
     if ((tcp_flags && find_entry(&plan.flow.key, hash_key(&plan.flow.key))) ||
         hop_limit(frame) <= 1 || queue_of(*last_tag) != QUEUE_NONE ||
-        (busy ? plan.flow.next_hop != NEXT_HOP_POD
-              : !track_packet(skb, frame, tunnel_ifindex, &plan)))
-        return decapsulate_to_backlog(skb, frame, tunnel_ifindex, last_tag);
+        (busy ? !may_deliver(skb, frame, busy, &plan.flow)
+              : !is_small_packet(skb) || !track_packet(skb, frame, tunnel_ifindex, &plan)))
+        return pass_to_device(skb, frame, tunnel_ifindex, last_tag);
     if (!remove_outer_headers(skb))
         return queue_for_device(skb, last_tag);
 

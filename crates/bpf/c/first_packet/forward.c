@@ -1,7 +1,7 @@
 // The ingress program on pods' veths and on the VXLAN device.
 
+#include "../uplink.h"
 #include "apply.h"
-#include "external.h"
 #include "unsupported.h"
 
 static __always_inline int pass_to_slow_path(struct __sk_buff *skb, const struct frame *frame,
@@ -51,17 +51,16 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
     if (tcp_flags && end_flow(skb, frame, &plan.flow.key, tcp_flags))
         return pass_without_arrival();
     plan.entry = tcp_flags ? NULL : find_valid_flow(skb, frame, &plan.flow, &plan.now);
-    if (plan.entry && may_forward_busy(skb, frame, plan.entry, &plan.flow) &&
-        is_route_current(skb, frame, &plan)) {
+    __u64 len = segment_len(skb, frame, 0);
+    if (plan.entry && may_forward_busy(frame, len, plan.entry, &plan.flow) &&
+        is_route_current(&plan.flow, plan.now)) {
         if (!count_and_rewrite(skb, frame, plan.entry, &plan.flow))
             return TC_ACT_SHOT;
-        if (plan.flow.next_hop == NEXT_HOP_UPLINK)
-            return (int)bpf_redirect(plan.flow.egress.ifindex, 0);
     } else {
         init_plan(skb, frame, 0, &plan);
         enum action action = make_plan(control, skb->ifindex, &plan);
         if ((action == ACTION_FORWARD || action == ACTION_ADD) &&
-            !may_forward(skb, frame, &plan.flow))
+            !may_forward(frame, len, &plan.flow))
             action = action == ACTION_ADD ? ACTION_PASS_NEW : ACTION_HAND_OVER;
         action = record_packet(control, &plan, action, skb->len - ETH_HLEN);
         if (action != ACTION_FORWARD)
@@ -71,5 +70,5 @@ int PER_FAMILY(forward)(struct __sk_buff *skb)
         if (!apply_nat(skb, &plan))
             return TC_ACT_SHOT;
     }
-    return transmit(skb, &plan.flow, plan.now);
+    return transmit(skb, len, &plan.flow, plan.now);
 }

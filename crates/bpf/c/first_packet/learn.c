@@ -1,5 +1,5 @@
 // The egress programs on pods' veths and on the VXLAN device, which learn paths and busy flows.
-// The one on the VXLAN device also encapsulates small packets.
+// The one on the VXLAN device also encapsulates packets.
 
 #include "../learn.h"
 #include "../encapsulate.h"

@@ -43,16 +43,6 @@ struct plan {
     __u32 needs_clamping;
 };
 
-// Returns the frame, with its transport header in the linear data.
-static __always_inline const struct frame *pull_headers(struct __sk_buff *skb)
-{
-    __u32 len = skb->len;
-
-    if (!is_linear(skb, skb_data(skb), TCP_HEADERS_LEN))
-        bpf_skb_pull_data(skb, len < TCP_HEADERS_LEN ? len : TCP_HEADERS_LEN);
-    return skb_data(skb);
-}
-
 // Returns whether the SYN in the frame at `offset` starts with an MSS option that all routes allow.
 static __always_inline bool has_small_mss(struct __sk_buff *skb, __u32 offset)
 {

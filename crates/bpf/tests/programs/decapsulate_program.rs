@@ -2,12 +2,12 @@
 
 use crate::encapsulate_program::learn_peer;
 use crate::harness::{
-    DEVICE, MILLISECOND, NOW, Node, Outcome, Program, SECOND, Skb, State, TUNNEL_IFINDEX,
+    DEVICE, MILLISECOND, NOW, Node, Outcome, POD_MTU, Program, SECOND, Skb, State, TUNNEL_IFINDEX,
     for_each_flow, for_each_tcp_flow,
 };
 use crate::model::{
-    EGRESS_IFINDEX, Entry, FIN, LOCAL_NODE, POD, Packet, REMOTE_NODE, ROUTED, RST, SYN, TUNNEL4,
-    UDP,
+    EGRESS_IFINDEX, Entry, FIN, LOCAL_NODE, POD, PSH, Packet, REMOTE_NODE, ROUTED, RST, SMALL_LEN,
+    SYN, TUNNEL4, UDP,
 };
 use crate::spy::BPF_REDIRECT;
 
@@ -309,11 +309,27 @@ fn packets_use_the_device_until_the_last_queued_one_has_left_it() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_large_packet_holds_its_flow_on_the_vxlan_device() {
+fn a_large_packet_is_delivered_if_it_fits_the_pod() {
     for_each_flow(|node, packet| {
+        let packet = &packet.with(|it| it.tcp_flags |= PSH);
         establish(node, packet);
-        assert_delivered(node, &packet.with_ip_len(1010));
-        let frame = received(&packet.with_ip_len(1011)).bytes();
+        node.insert(&inbound(packet).with_max_datagram_len(POD_MTU + 1));
+        assert_delivered(node, &packet.with_ip_len(POD_MTU));
+        assert_passed(node, &packet.with_ip_len(POD_MTU + 1));
+        node.insert(&inbound(packet).with_max_datagram_len(1200));
+        assert_passed(node, &packet.with_ip_len(1201));
+        node.set(State::PodMtu, 60);
+        assert_slow_path(node, packet);
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_large_segment_that_gro_may_merge_holds_its_flow_on_the_vxlan_device() {
+    for_each_tcp_flow(|node, packet| {
+        establish(node, packet);
+        assert_delivered(node, &packet.with_ip_len(SMALL_LEN));
+        let frame = received(&packet.with_ip_len(SMALL_LEN + 1)).bytes();
         assert_holds_flow(node, packet, &frame, &Skb::default());
     });
 }
@@ -334,7 +350,7 @@ fn outer_headers_that_the_host_would_act_on_hold_the_flow() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_mark_or_gro_holds_the_flow() {
+fn a_mark_or_a_gso_type_that_the_kernel_cannot_decapsulate_holds_the_flow() {
     for_each_flow(|node, packet| {
         for skb in [Skb { mark: 1, ..Skb::default() }, Skb { gso_size: 20, ..Skb::default() }] {
             assert_holds_flow(node, packet, &received(packet).bytes(), &skb);

@@ -6,7 +6,7 @@ use weft_proto::names::VNI;
 
 use crate::forward_program::{BPF_F_TUNINFO_IPV6, forward, sent_to_vxlan};
 use crate::harness::{DEVICE, MILLISECOND, NOW, Node, Outcome, Program, Skb, State, for_each_flow};
-use crate::model::{Entry, OUTER_SOURCE_PORT, Packet, TUNNEL4, TUNNEL6};
+use crate::model::{Entry, OUTER_SOURCE_PORT, Packet, SMALL_LEN, TUNNEL4, TUNNEL6};
 use crate::spy::{BPF_REDIRECT, RANDOM};
 
 /// Returns the metadata of a packet that a route has sent to the remote node.
@@ -95,7 +95,7 @@ fn a_change_on_the_host_invalidates_the_outer_headers() {
 fn partially_written_or_foreign_outer_headers_are_not_used() {
     for_each_flow(|node, packet| {
         learn_peer(node, packet, NOW);
-        let slots = node.peers.words().chunks(5);
+        let slots = node.peers.words().chunks(6);
         let learned = slots.clone().find(|slot| slot[3].load(Relaxed) != 0).unwrap();
         for byte in 0..24 {
             let flip = || learned[byte / 8].fetch_xor(1 << (byte % 8 * 8), Relaxed);
@@ -137,13 +137,30 @@ fn nothing_is_encapsulated_for_an_ipv6_underlay() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
-fn a_frame_above_1024_bytes_or_with_gso_uses_the_vxlan_device() {
+fn a_large_packet_bypasses_the_device_after_one_as_large_has_left_the_uplink() {
     for_each_flow(|node, packet| {
         learn_peer(node, packet, NOW);
-        assert_encapsulated(node, &packet.with_ip_len(1010));
-        assert_not_bypassed(node, &packet.with_ip_len(1011));
-        let skb = Skb { gso_size: 20, ..to_peer(packet) };
-        assert_not_bypassed_with(node, packet, &Entry::new(packet, TUNNEL4), &skb);
+        assert_encapsulated(node, &packet.with_ip_len(SMALL_LEN));
+        assert_not_bypassed(node, &packet.with_ip_len(SMALL_LEN + 1));
+        learn_peer(node, &packet.with_ip_len(1200), NOW);
+        assert_encapsulated(node, &packet.with_ip_len(1200));
+        assert_not_bypassed(node, &packet.with_ip_len(1201));
+        // The route's MTU may have changed since the first packet.
+        node.set_clock(NOW + 50 * MILLISECOND + 1);
+        send_through_device(node, packet, &packet.encapsulated().bytes(), &Skb::default());
+        assert_not_bypassed(node, &packet.with_ip_len(1200));
+    });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_packet_that_the_host_fragments_does_not_raise_the_limit() {
+    for_each_flow(|node, packet| {
+        learn_peer(node, packet, NOW);
+        let large = packet.with_ip_len(1200);
+        let fragment = packet.with_ip_len(1100).encapsulated().with(|it| it.frag_off = 0x2000);
+        send_through_device(node, &large, &fragment.bytes(), &Skb::default());
+        assert_not_bypassed(node, &large);
     });
 }
 

@@ -235,6 +235,7 @@ fn a_path_is_learned_only_from_a_selected_packet_that_no_rule_has_changed() {
         node.assert_entry(&Entry {
             key,
             learned_at: NOW,
+            max_len: 0,
             ..Entry::between(request, [0, DEVICE], POD)
         });
     });

@@ -238,7 +238,7 @@ fn nothing_is_learned_without_a_heartbeat() {
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn learning_a_flow_again_keeps_its_byte_count_and_largest_datagram() {
     for_each_flow(|node, packet| {
-        let entry = Entry { max_len: 4, bytes: 5, ..learned(packet, POD) };
+        let entry = learned(packet, POD).with(|it| (it.max_len, it.bytes) = (it.max_len | 2048, 5));
         node.insert(&entry.with(|it| (it.learned_at, it.next_hop) = (NOW - SECOND, ROUTED)));
         learn(node, Program::LearnPod, packet, &selected());
         node.assert_entry(&entry);
@@ -250,7 +250,9 @@ fn learning_a_flow_again_keeps_its_byte_count_and_largest_datagram() {
 fn the_largest_datagram_is_recorded_for_each_flow_and_pod() {
     for_each_flow_with(CONFIG, &[UDP], |node, packet| {
         let entry = learned(packet, POD);
-        for (length, largest) in [(100, 0), (1200, 1200), (1100, 1200), (100, 1200), (1201, 1201)] {
+        for (length, largest) in
+            [(100, 1010), (1200, 1200), (1100, 1200), (100, 1200), (1201, 1201)]
+        {
             learn(node, Program::LearnPod, &packet.with_ip_len(length), &selected());
             node.assert_entry(&entry.with_max_datagram_len(largest));
         }

@@ -33,7 +33,7 @@ fn describe(bundle: &[u8]) -> Vec<String> {
 fn the_plugins_of_earlier_releases_can_read_the_bundle() {
     let expected = [
         "weft_state [2, 4, 72, 1, 1024]",
-        "weft_peers [2, 4, 40, 8192, 0]",
+        "weft_peers [2, 4, 48, 8192, 0]",
         "weft_queues [6, 4, 8, 1, 0]",
         "weft_flows [2, 4, 96, 32768, 1024]",
         "weft_arrival [6, 4, 72, 1, 0]",
@@ -65,8 +65,8 @@ fn the_plugins_of_earlier_releases_can_read_the_bundle() {
 #[cfg_attr(debug_assertions, ignore = "needs root")]
 fn the_programs_load_on_linux_5_11_and_later() {
     in_namespace(|| {
-        for redirect_peer in [false, true] {
-            let outcome = load(&build_bundle(Config { redirect_peer, ..CONFIG }));
+        for (redirect_peer, direct_routing) in [(false, false), (true, false), (true, true)] {
+            let outcome = load(&build_bundle(Config { redirect_peer, direct_routing, ..CONFIG }));
             let (kernel, log) = (kernel_version(), outcome.verifier_log);
             match outcome.fds {
                 // Before Linux 6.6, loading stops at the first tcx link.

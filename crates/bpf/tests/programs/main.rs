@@ -4,7 +4,6 @@
 mod debug_info;
 mod decapsulate_program;
 mod encapsulate_program;
-mod first_packet_external_program;
 mod first_packet_program;
 mod forward_program;
 mod harness;
@@ -13,4 +12,5 @@ mod loading;
 mod model;
 mod reset_program;
 mod spy;
+mod uplink_program;
 mod verifier_budget;

@@ -11,6 +11,9 @@ pub(crate) const FIN: u8 = 1;
 pub(crate) const SYN: u8 = 2;
 pub(crate) const RST: u8 = 4;
 pub(crate) const ACK: u8 = 16;
+pub(crate) const PSH: u8 = 8;
+/// The IP length up to which a packet is small.
+pub(crate) const SMALL_LEN: usize = 1010;
 pub(crate) const DEFAULT_TTL: u8 = 64;
 
 /// The values of a flow entry's next hop.
@@ -240,7 +243,11 @@ impl Entry {
             next_hop,
             remote,
             learned_at: NOW - SECOND,
-            max_len: 0,
+            max_len: match next_hop {
+                POD if packet.protocol == UDP => SMALL_LEN as u32,
+                UPLINK => 576,
+                _ => u32::MAX,
+            },
             next_sequence: 0,
             bytes: 0,
         }

@@ -74,3 +74,10 @@ fn the_first_packet_programs_are_within_their_budget() {
     let budget = Budget { programs: 12, per_program: 600_000, total: 800_000 };
     assert_within_budget(Config { first_packet: true, ..CONFIG }, &budget);
 }
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn the_programs_for_direct_routing_are_within_their_budget() {
+    let budget = Budget { programs: 10, per_program: 3_000, total: 16_000 };
+    assert_within_budget(Config { direct_routing: true, ..CONFIG }, &budget);
+}

@@ -146,7 +146,7 @@ impl Flows {
         inner.set(StateField::ValidUntil, nanoseconds(weft_bpf::now() + HEARTBEAT_TIMEOUT));
     }
 
-    /// Lets small packets bypass the VXLAN device. `None` disables the bypass.
+    /// Lets packets bypass the VXLAN device. `None` disables the bypass.
     pub(super) fn set_tunnel_bypass(&self, bypass: Option<&TunnelBypass>) {
         let inner = lock(&self.inner);
         let ports = bypass.and_then(|it| it.source_ports.clone()).unwrap_or(0..=0);

@@ -170,8 +170,10 @@ impl FastPath {
             return FastPathScope::default();
         }
         // Programs are attached to the uplink with tcx, which Linux 6.6 added.
-        let has_external = self.first_packet.is_on && linux::version() >= [6, 6, 0];
-        let uplink = self.program_config.and_then(|config| config.uplink).filter(|_| has_external);
+        let has_uplink_flows = |config: &weft_bpf::Config| {
+            (config.first_packet || config.direct_routing) && linux::version() >= [6, 6, 0]
+        };
+        let uplink = self.program_config.filter(has_uplink_flows).and_then(|config| config.uplink);
         let uplink = observed.links.iter().find(|(_, link)| Some(link.index) == uplink);
         FastPathScope {
             queue: self.queue.clone().ok(),
@@ -204,6 +206,7 @@ impl FastPath {
             learn_priority: LEARN_PRIORITY,
             redirect_peer: self.redirect_peer,
             first_packet: self.first_packet.is_on,
+            direct_routing: config.direct_routing,
         };
         if self.enabled && self.program_config.replace(desired) != Some(desired) {
             self.flows.replace(None, Vec::new(), None);
@@ -241,9 +244,7 @@ impl FastPath {
     fn refresh_shared_state(&self, observed: &Observed) {
         let pod_mtu = attach::smallest_pod_mtu(&observed.links);
         self.flows.heartbeat(observed.links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu), pod_mtu);
-        // The program that decapsulates small packets does not check the MTU.
-        let small_fits = pod_mtu >= layout::MAX_BYPASS_LEN;
-        let tunnel = self.bypassable_tunnel(observed).filter(|_| small_fits);
+        let tunnel = self.bypassable_tunnel(observed);
         let bypass = self.tunnel_bypass.as_ref().filter(|it| Some(it.ifindex) == tunnel);
         self.flows.set_tunnel_bypass(bypass);
     }

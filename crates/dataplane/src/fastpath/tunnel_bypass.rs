@@ -18,7 +18,7 @@ use crate::foreign::observers::{captured_devices, has_nfqueue_reader};
 pub(super) struct TunnelBypass {
     pub(super) ifindex: u32,
     /// The UDP source ports of the outer packets. `None` if the device must build those packets. The
-    /// uplink's programs then still forward the external connections of `FAST_PATH=first-packet`.
+    /// uplink's programs then still forward the connections that use no tunnel.
     pub(super) source_ports: Option<RangeInclusive<u16>>,
 }
 

@@ -6,6 +6,7 @@
 //!
 //! Connections with NAT also need the rules in [`port_reuse`].
 
+use ipnet::IpNet;
 use nix::libc::EPERM;
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::{
@@ -19,6 +20,7 @@ use weft_nftables::layout::signals::{
     LABEL_BYPASSED, LABEL_CLIENT_RESET, LABEL_ENDED, LABEL_LATER_FIN, LABEL_REVIVED,
     LABEL_SERVER_RESET, LEARN_PRIORITY,
 };
+use weft_proto::Family;
 use weft_proto::names::{BRIDGE, POD_GROUP};
 
 use super::port_reuse;
@@ -39,18 +41,24 @@ pub struct FastPathScope {
     pub(crate) queue: Option<QueueExpression>,
     /// Whether new connections are accelerated.
     pub(crate) first_packet: bool,
-    /// The uplink, if connections into and out of the cluster are accelerated on it.
+    /// The uplink, if connections are accelerated on it: those between pods with `DIRECT_ROUTING`, and with
+    /// `first_packet` also those into and out of the cluster.
     pub(crate) uplink: Option<String>,
 }
 
 /// Adds the rules that select connections for the fast path.
-pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
+pub(super) fn add_rules(scope: &FastPathScope, ranges: &[IpNet], add: &mut AddRule<'_>) {
     let busy = Rule::default().min_ct_packets(BUSY_PACKET_THRESHOLD);
     if let Some(uplink) = &scope.uplink {
         add("forward", busy.ordinary_connection().jump("devices"));
         add("devices", Rule::default().iif_prefix(BRIDGE).oif_prefix(BRIDGE).goto("busy"));
-        add("devices", Rule::default().iif_prefix(BRIDGE).oif(uplink).goto("busy"));
-        add("devices", Rule::default().iif(uplink).oif_prefix(BRIDGE).goto("busy"));
+        let next = if scope.first_packet { "busy" } else { "between-pods" };
+        add("devices", Rule::default().iif_prefix(BRIDGE).oif(uplink).goto(next));
+        add("devices", Rule::default().iif(uplink).oif_prefix(BRIDGE).goto(next));
+        for range in ranges.iter().filter(|_| !scope.first_packet) {
+            let family = Rule::default().family(Family::of(range.addr()));
+            add(next, family.source(*range).destination(*range).goto("busy"));
+        }
     } else {
         let between_pods = busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE);
         add("forward", between_pods.ordinary_connection().jump("busy"));
@@ -65,7 +73,7 @@ pub(super) fn add_rules(scope: &FastPathScope, add: &mut AddRule<'_>) {
         // kube-proxy moves a UDP flow to another endpoint by deleting its conntrack entry, which the
         // fast path would not notice.
         let tcp = || Rule::default().l4proto(IPPROTO_TCP).in_default_zone();
-        if scope.uplink.is_some() {
+        if scope.first_packet && scope.uplink.is_some() {
             add("busy", tcp().goto("translated"));
         } else {
             // Accelerate NAT only for a local pod: as the client, or as the server behind this node's DNAT,

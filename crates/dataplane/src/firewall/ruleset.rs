@@ -266,7 +266,7 @@ fn add_filter_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     egress::drop_invalid(params.ranges, params.config, add);
     egress::drop_misrouted(params.ranges, add);
     if params.config.fast_path {
-        fast_path::add_rules(&params.config.fast_path_scope, add);
+        fast_path::add_rules(&params.config.fast_path_scope, params.ranges, add);
     }
     // The protocol is checked only in `clamp`, because it matters only for tunneled packets.
     add("forward", Rule::default().syn().verdict(NFT_GOTO, Some("clamp")));

@@ -6,9 +6,10 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use weft_tests::services::echo::{ECHO_PORT, EchoServer, Transport};
-use weft_tests::stream::{SteadyStream, bulk, bulk_in};
+use weft_tests::stream::{SteadyStream, bulk_in};
 use weft_tests::{Cluster, Pod, Result, WAIT_TIMEOUT, wait_until};
 
+use super::bulk::{Role, addresses, send_batches, send_stream, set_offloads, wait_bulk_bypass};
 use super::first_packet::open_untracked_from;
 use super::underlay::{
     UdpFlow, assert_no_bypass, assert_no_checksum_errors, wait_for_echoes, wait_vxlan_bypass,
@@ -52,6 +53,32 @@ fn start_on_nics(pair: &[String]) -> Result<Cluster> {
     }
     cluster.wait_ready()?;
     Ok(cluster)
+}
+
+/// Verifies large transfers with all offloads of `device` on, and then with each of them off.
+fn check_bulk_with_each_offload(cluster: &Cluster, pods: &[Pod], device: &str) -> Result {
+    const OFFLOADS: [&str; 6] = ["tx", "rx", "tso", "gso", "gro", "tx-udp_tnl-segmentation"];
+    let set = |offload, value| {
+        // `ethtool` fails for an offload that the device cannot change.
+        let setting = format!("{offload} {value}");
+        let results = cluster.nodes().iter().map(|it| set_offloads(&it.netns(), device, &setting));
+        results.filter(Result::is_ok).count() > 0
+    };
+    let (node, to) = (cluster.node(1), pods[1].netns());
+    for disabled in std::iter::once(None).chain(OFFLOADS.map(Some)) {
+        for offload in OFFLOADS {
+            set(offload, "on");
+        }
+        if disabled.is_some_and(|offload| !set(offload, "off")) {
+            continue;
+        }
+        for address in addresses(&pods[1]) {
+            let what = format!("data for {address}, with {disabled:?} off,");
+            wait_bulk_bypass(node, Role::Sender, &what, || send_stream(&pods[0], &to, address))?;
+            send_batches(&pods[0], &to, address).context(what)?;
+        }
+    }
+    Ok(())
 }
 
 /// Restarts the agents with `FAST_PATH=first-packet`, and verifies that new connections use it.
@@ -113,8 +140,8 @@ fn nics_carry_packets_that_bypass_the_vxlan_device() -> Result {
                 wait_vxlan_bypass(node, &format!("{what} TCP"), || wait_for_echoes(&stream))?;
                 stream.stop()?;
             }
-            bulk(&pods[0], &pods[1], 2 << 20)?;
         }
+        check_bulk_with_each_offload(&cluster, &pods, "card").context(driver.clone())?;
         check_first_packets(&mut cluster, &pods)?;
         pods.iter().try_for_each(|pod| assert_no_checksum_errors(&pod.netns()))?;
         println!("{driver}: ok");
@@ -148,7 +175,8 @@ fn no_packet_skips_the_hosts_ipsec() -> Result {
 #[test]
 #[ignore = "needs bonding and VLANs: make test-cards"]
 fn a_vlan_on_a_bond_carries_the_bypass_through_a_failover() -> Result {
-    let mut cluster = Cluster::builder().nodes(2).stopped().start()?;
+    let builder = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48");
+    let mut cluster = builder.stopped().start()?;
     let other = cluster.node(2).netns();
     for link in ["first", "second"] {
         cluster
@@ -179,5 +207,6 @@ fn a_vlan_on_a_bond_carries_the_bypass_through_a_failover() -> Result {
         let flow = UdpFlow::new(&pods[0], &pods[1], pods[1].address())?;
         wait_vxlan_bypass(cluster.node(1), change, || flow.exchange_small())?;
     }
-    stream.stop().map(drop)
+    stream.stop()?;
+    ["both", "tagged"].iter().try_for_each(|it| check_bulk_with_each_offload(&cluster, &pods, it))
 }

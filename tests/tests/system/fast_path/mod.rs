@@ -1,9 +1,11 @@
 //! Tests of the eBPF fast path. Busy connections bypass the host's network stack only where that is
 //! allowed, and the only observable difference is speed.
 
+mod bulk;
 mod cards;
 mod closing;
 mod differential;
+mod direct_routing;
 pub(crate) mod first_packet;
 mod marks;
 mod mtu;

@@ -1,4 +1,4 @@
-//! Small packets between nodes also bypass the VXLAN device, unless other software needs them to
+//! Packets between nodes also bypass the VXLAN device, unless other software needs them to
 //! pass through it.
 
 use std::cell::Cell;

@@ -1,4 +1,4 @@
-//! The programs of `FAST_PATH=first-packet`, for busy flows into and out of the cluster.
+//! Busy flows that use the uplink without a tunnel, with `DIRECT_ROUTING` or `FAST_PATH=first-packet`.
 
 use weft_bpf::Config;
 
@@ -12,9 +12,13 @@ use crate::spy::BPF_REDIRECT;
 
 /// Runs `test` with packets for this host: the MAC of the loopback device is zero.
 fn for_each_flow(protocols: &[u8], test: impl Fn(&Node, &Packet) + Sync) {
-    for_each_flow_with(Config { first_packet: true, ..CONFIG }, protocols, |node, packet| {
-        test(node, &packet.with(|it| it.macs[..6].fill(0)));
-    });
+    for config in
+        [Config { direct_routing: true, ..CONFIG }, Config { first_packet: true, ..CONFIG }]
+    {
+        for_each_flow_with(config, protocols, |node, packet| {
+            test(node, &packet.with(|it| it.macs[..6].fill(0)));
+        });
+    }
 }
 
 /// Returns the entry of the replies to an inbound packet.

@@ -2,23 +2,14 @@
 // because the programs on the uplink are detached when the agent exits.
 #pragma once
 
-#include "../decapsulate.h"
-#include "plan.h"
-
-// Every path carries an IP packet of this length (RFC 791).
-#define MIN_PATH_MTU 576
+#include "forward.h"
 
 // The agent does not watch the routes and neighbors behind the uplink. So a flow that leaves by it
-// is learned again as often as the outer headers of the tunnel are, and whenever a packet is larger
-// than the last one that has passed the route's MTU check.
-static __always_inline bool is_route_current(const struct __sk_buff *skb, const struct frame *frame,
-                                             const struct plan *plan)
+// is learned again as often as the outer headers of the tunnel are.
+static __always_inline bool is_route_current(const struct flow *flow, __u64 now)
 {
-    if (plan->flow.next_hop != NEXT_HOP_UPLINK)
-        return true;
-    __u64 len = segment_len(skb, frame);
-    return state.tunnel_ifindex && plan->now - plan->flow.learned_at <= TUNNEL_BYPASS_TTL &&
-           (len <= MIN_PATH_MTU || len <= plan->entry->max_segment_len);
+    return !HAS_UPLINK_FLOWS || flow->next_hop != NEXT_HOP_UPLINK ||
+           (state.tunnel_ifindex && now - flow->learned_at <= TUNNEL_BYPASS_TTL);
 }
 
 // Returns whether the flow's replies have recently left by this device, unencrypted. Otherwise its
@@ -34,7 +25,7 @@ static __always_inline bool has_cleartext_replies(const struct flow *flow, __u64
 }
 
 // Handles a packet that arrives on the uplink, and is not one of the tunnel.
-static __always_inline int forward_external(struct __sk_buff *skb, struct flow *flow)
+static __always_inline int forward_from_uplink(struct __sk_buff *skb, struct flow *flow)
 {
     __u8 tcp_flags;
     __u64 now;
@@ -48,7 +39,8 @@ static __always_inline int forward_external(struct __sk_buff *skb, struct flow *
     if (tcp_flags && end_flow(skb, frame, &flow->key, tcp_flags))
         return pass_without_arrival();
     struct flow_entry *entry = tcp_flags ? NULL : find_valid_flow(skb, frame, flow, &now);
-    if (!entry || flow->next_hop == NEXT_HOP_UPLINK || !may_forward_busy(skb, frame, entry, flow) ||
+    if (!entry || flow->next_hop == NEXT_HOP_UPLINK ||
+        !may_forward_busy(frame, segment_len(skb, frame, 0), entry, flow) ||
         !has_cleartext_replies(flow, now))
         return pass_with_arrival(skb, frame, &flow->key);
     if (!count_and_rewrite(skb, frame, entry, flow))
