@@ -51,10 +51,12 @@ impl Layout {
         let published = || arriving().destination(second.address.addr().into());
         let dnat = |rule: Rule| rule.dnat_to(first.address.addr());
         if !self.is_hidden {
+            // Only a connection that would be refused gets DNAT. The container's firewall and routing rules may
+            // expect the second address, as those of VPN clients do.
             // A UDP server on all addresses would reply from the second address, which does not match the
             // translated flow.
             let tcp = || published().l4proto(IPPROTO_TCP);
-            let rules = [tcp().has_bound_socket().verdict(NF_ACCEPT, None), dnat(tcp())];
+            let rules = [tcp().has_socket().verdict(NF_ACCEPT, None), dnat(tcp())];
             return vec![ChainSpec::at(Stage::GatewayDnat, rules)];
         }
         let egress = || ipv4().not_destination(first.address.trunc()).not_destination(NOT_UNICAST);

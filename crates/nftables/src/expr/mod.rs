@@ -408,11 +408,19 @@ impl Rule {
 
     /// Matches `socket wildcard 0`: the packet is for a connected socket, or for a listener on one address.
     pub fn has_bound_socket(self) -> Self {
+        self.load_socket_wildcard().equals(REG, &[0])
+    }
+
+    /// Matches `socket wildcard <= 1`: the packet is for a connected socket, or for any listener.
+    pub fn has_socket(self) -> Self {
+        self.load_socket_wildcard().compare(REG, NFT_CMP_LTE, &[1])
+    }
+
+    fn load_socket_wildcard(self) -> Self {
         self.expr("socket", |w| {
             w.attr_be32(NFTA_SOCKET_KEY, NFT_SOCKET_WILDCARD);
             w.attr_be32(NFTA_SOCKET_DREG, REG);
         })
-        .equals(REG, &[0])
     }
 
     /// Matches if the destination is a local address.

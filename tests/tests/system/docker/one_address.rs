@@ -76,6 +76,28 @@ fn a_published_port_reaches_a_server_on_either_address() -> Result {
     wait_page(&cluster, 8002, "legacy")
 }
 
+/// Admits only the packets for each interface's own subnet, as gluetun does.
+const VPN_FIREWALL: &str = "iptables -P INPUT DROP
+    iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT
+    ip -4 route show scope link | while read subnet _ link _; do
+        iptables -A INPUT -i $link -d $subnet -j ACCEPT
+    done";
+
+#[test]
+fn a_published_port_passes_the_containers_own_firewall() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let [host] = Host::start_all(&cluster)?;
+    host.create_network("app", "10.46.0.0/24", &[])?;
+    let flags = ["--network", "app", "-p", "8001:80", "--sysctl", "net.ipv4.conf.all.arp_ignore=1"];
+    host.run("vpn", &flags)?;
+    let netns = host.container_netns("vpn")?;
+    wait_until("the driver's table", WAIT_TIMEOUT, || {
+        Ok(netns.exec(&["nft", "list tables"])?.contains("weft-gateway"))
+    })?;
+    netns.exec(&["sh", "-ec", VPN_FIREWALL])?;
+    wait_published(&cluster, 8001, "vpn")
+}
+
 #[test]
 #[ignore = "needs Docker 28; `make test-engines` runs it"]
 fn the_second_address_is_hidden_through_a_containers_life() -> Result {
