@@ -29,11 +29,13 @@ fn main() -> Result<()> {
         let items = convert(Object::parse(&std::fs::read(format!("c/{name}.o"))?)?)?;
         writeln!(out, "pub(crate) mod {name} {{ use super::*; {items} }}")?;
     }
+    let items = convert_gateway(Object::parse(&std::fs::read("c/gateway.o")?)?)?;
+    writeln!(out, "pub(crate) mod gateway {{ use super::*; {items} }}")?;
     Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("object.rs"), out)?)
 }
 
-/// Returns the Rust constants for one object.
-fn convert(mut object: Object) -> Result<String> {
+/// Makes the code refer to each map by its index in [`SYMBOLS`]. Returns the maps.
+fn number_maps(object: &mut Object) -> Result<HashMap<String, Map>> {
     let maps = std::mem::take(&mut object.maps);
     let symbols = maps.iter().filter_map(|(name, map)| {
         let (_, number) =
@@ -41,6 +43,25 @@ fn convert(mut object: Object) -> Result<String> {
         Some((name.as_str(), number, map))
     });
     object.relocate_maps(symbols, &HashSet::new())?;
+    Ok(maps)
+}
+
+/// Returns a Rust constant for each program of an object that has neither maps nor IP families.
+fn convert_gateway(mut object: Object) -> Result<String> {
+    number_maps(&mut object)?;
+    let btf = object.btf.as_ref().ok_or("the object has no BTF")?.to_bytes();
+    let mut out = String::new();
+    for name in ["leaving", "arriving", "oversized"] {
+        let function = &object.functions[&object.programs[name].function_key()];
+        let (name, spec) = (name.to_uppercase(), program_spec(function, &btf)?);
+        writeln!(out, "pub(crate) const {name}: ProgramSpec<'static> = {spec};")?;
+    }
+    Ok(out)
+}
+
+/// Returns the Rust constants for one object of the fast path.
+fn convert(mut object: Object) -> Result<String> {
+    let maps = number_maps(&mut object)?;
     // Linux 5.11 has functions and data sections in BTF, but none of the later kinds.
     let features = BtfFeatures::new(true, true, true, false, false, false, false, false);
     let btf = object.fixup_and_sanitize_btf(&features)?.ok_or("the object has no BTF")?;
@@ -91,7 +112,6 @@ fn struct_fields(
             writeln!(out, "{name}: {},", map_spec(map, map.map_flags(), btf_types(map)?))?;
         } else {
             let function = &object.functions[&object.programs[&symbol].function_key()];
-            check_constant_loads(function)?;
             writeln!(out, "{name}: {},", program_spec(function, btf)?)?;
         }
     }
@@ -132,6 +152,7 @@ fn check_constant_loads(function: &Function) -> Result<()> {
 }
 
 fn program_spec(function: &Function, btf: &[u8]) -> Result<String> {
+    check_constant_loads(function)?;
     let code: Vec<_> = function.instructions.iter().map(encode_instruction).collect();
     let btf_type = function.func_info.func_info[0].type_id;
     let lines = source_lines(&function.line_info.line_info, btf)?;

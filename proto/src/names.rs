@@ -54,6 +54,8 @@ pub const SOCKET_FILE: &str = "agent.sock";
 pub const DRIVER_SOCKET: &str = "/run/docker/plugins/weft.sock";
 /// The bridge on which Docker gives a container a second interface, for egress traffic and published ports.
 pub const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// The tc priority of the filters with which `weft-driver` translates a container's address. They precede the fast path's.
+pub const GATEWAY_FILTER_PRIORITY: u32 = 6783;
 /// File in the run directory with a condition that `weft-driver` has found, for the agent's status.
 pub const DRIVER_CONDITION_FILE: &str = "docker-condition.json";
 /// Marker file in the run directory. The CNI plugin writes it when the agent reports that it is
@@ -91,6 +93,8 @@ pub const POD_GROUP: u32 = 0x7765_6601;
 /// weft's value for `rtm_protocol` and `nda_protocol`. The reconciler uses it to recognize its own
 /// entries.
 pub const RT_PROTOCOL: u8 = 117;
+/// The `rtm_protocol` of `weft-driver`'s routes on the host. The agent would delete them if they had its own.
+pub const DRIVER_RT_PROTOCOL: u8 = 118;
 /// The `suppress_ifgroup` value that identifies weft's routing rules on a node. No device is in this
 /// group, so it has no effect on routing.
 pub const RULE_TAG_GROUP: u32 = 117_117_117;

@@ -37,22 +37,8 @@
 #define __packed __attribute__((packed))
 #define offsetofend(type, member) (offsetof(type, member) + sizeof(((type *)0)->member))
 
-// The constants that the agent sets before it loads the programs. See `Config` in programs.rs.
-struct config {
-    __u64 vxlan_port;
-    __u64 vni;
-    __u64 tunnel_ttl;
-    __u64 learn_priority;
-    __u64 redirect_peer;
-    __u64 flow_ttl_ns;
-    // Packets up to this IP length are assumed to fit every pod, and the path to every peer.
-    __u64 max_small_len;
-};
-
-const volatile struct config config SEC(".rodata") __weak = {};
-
-// Reads a load-time constant. The agent replaces exactly this sequence of instructions with the
-// value, so the constants need neither a map nor a memory access.
+// Reads a field of the object's `struct config`. The loader replaces exactly this sequence of
+// instructions with the value, so the constants need neither a map nor a memory access.
 #define CONFIG(field)                                                                              \
     ({                                                                                             \
         __u64 value;                                                                               \

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Compiles the eBPF programs to three objects, which are committed so that building weft needs no clang.
+# Compiles the eBPF programs to four objects, which are committed so that building weft needs no clang.
 # usage: build.sh           format the sources, and rebuild the objects
 #        build.sh --check   fail if an object is outdated, or if formatting or lints are off
 # The objects depend on the versions of clang and of the headers, which are those of Debian 12. They
@@ -16,10 +16,10 @@ flags=("${target[@]}" -std=gnu17 -ffreestanding -fno-strict-aliasing -fdebug-com
     -idirafter "/usr/include/$(gcc -print-multiarch)" -Wall -Wextra -Wshadow -Werror)
 
 compile() { # OBJECT SOURCE FLAG...
-    for ipv6 in 0 1; do
-        clang-19 "${flags[@]}" "${@:3}" -DIPV6=$ipv6 -emit-llvm -c "$2" -o "$work/$ipv6.bc"
+    for ipv6 in "${families[@]}"; do
+        clang-19 "${flags[@]}" "${@:3}" -DIPV6="$ipv6" -emit-llvm -c "$2" -o "$work/$1.$ipv6.bc"
     done
-    llvm-link-19 "$work/0.bc" "$work/1.bc" -o "$work/linked.bc"
+    llvm-link-19 "$work/$1".?.bc -o "$work/linked.bc"
     # There, clang does not find the sources, so the BTF has no copy of their lines. build.rs reads them.
     (cd "$work" && clang-19 "${target[@]}" -Xclang -disable-llvm-passes -c linked.bc -o "$1")
     # Removes DWARF, and keeps BTF.
@@ -28,9 +28,9 @@ compile() { # OBJECT SOURCE FLAG...
 
 check() { # OBJECT SOURCE FLAG...
     # The static analyzer skips functions in included files, so it gets the programs' files directly.
-    mapfile -t programs < <(sed -n 's/^#include "\(.*\)"/\1/p' "$2")
-    for ipv6 in 0 1; do
-        clang-tidy-19 --quiet "${programs[@]}" -- "${flags[@]}" "${@:3}" -DIPV6=$ipv6 -fno-caret-diagnostics
+    mapfile -t programs < <(sed -n 's/^#include "\(.*\.c\)"/\1/p' "$2")
+    for ipv6 in "${families[@]}"; do
+        clang-tidy-19 --quiet "${programs[@]:-$2}" -- "${flags[@]}" "${@:3}" -DIPV6="$ipv6" -fno-caret-diagnostics
     done
     if ! cmp --quiet "$work/$1" "$1"; then
         echo "$PWD/$1 does not match its sources: run \`make bpf\` on Debian 12" >&2
@@ -47,6 +47,10 @@ mode=${1:-}
 format=(-i)
 [ "$mode" != --check ] || format=(--dry-run --Werror)
 clang-format-19 "${format[@]}" ./*.[ch] first_packet/*.[ch]
+# The values of IPV6 with which a source is compiled.
+families=(0 1)
 build fastpath.o fastpath.c
 build direct.o fastpath.c -DHAS_UPLINK_FLOWS
 build first_packet.o first_packet.c -DHAS_UPLINK_FLOWS -DFIRST_PACKET
+families=(0)
+build gateway.o gateway.c

@@ -1,7 +1,7 @@
 // The maps and their layouts. A test compares them with layout.rs.
 #pragma once
 
-#include "base.h"
+#include "config.h"
 
 // Log2 of the number of flow table entries.
 #define TABLE_BITS 15

@@ -124,6 +124,11 @@ impl Bundle {
         self.parts.bytes().to_vec()
     }
 
+    /// Returns the encoded bundle, without types and source lines.
+    pub(crate) fn finish_without_btf(self) -> Vec<u8> {
+        self.parts.bytes().to_vec()
+    }
+
     fn add_code(&mut self, kind: u16, name: &str, program: &ProgramSpec<'_>) -> u32 {
         self.add_btf_references(&program.btf_type.to_ne_bytes(), program.lines);
         self.add(kind, &[&ifname(name), program.code.as_flattened()].concat())

@@ -1,4 +1,4 @@
-//! The eBPF programs of the fast path, and their loader.
+//! The eBPF programs of the fast path and of Docker's [`gateway`], and their loader.
 //!
 //! The programs are written in C (see `c/fastpath.c`), and `build.rs` embeds their compiled object.
 //! [`build_bundle`] configures the programs and serializes them with their maps. The agent passes
@@ -8,6 +8,7 @@
 mod bundle;
 pub mod connections;
 pub mod delegation;
+pub mod gateway;
 mod kernel;
 pub mod layout;
 mod line_info;

@@ -35,7 +35,7 @@ pub(crate) struct TableObjects {
 }
 
 // Defines `CONSTANTS`, and the modules `fastpath`, `direct` and `first_packet` with `BTF`, `SHARED`, `V4`
-// and `V6`. The last one also has `TABLE_V4` and `TABLE_V6`.
+// and `V6`. The last one also has `TABLE_V4` and `TABLE_V6`. The module `gateway` has one constant for each program.
 include!(concat!(env!("OUT_DIR"), "/object.rs"));
 
 /// The parameters of the fast path's eBPF programs.
@@ -85,6 +85,7 @@ impl Config {
 /// family's first two maps.
 pub fn build_bundle(config: Config) -> Vec<u8> {
     let (mut bundle, mut families) = (Bundle::default(), Vec::new());
+    let constants = config.constants().map(|(_, value)| value);
     let (btf, shared, by_family) = if config.first_packet {
         (first_packet::BTF, first_packet::SHARED, [&first_packet::V4, &first_packet::V6])
     } else if config.direct_routing {
@@ -105,7 +106,7 @@ pub fn build_bundle(config: Config) -> Vec<u8> {
                 if family.is_ipv6() { &first_packet::TABLE_V6 } else { &first_packet::TABLE_V4 };
             maps.push(bundle.add_map("weft_conns", &table.connections));
             maps.push(bundle.add_map("weft_control", &table.control));
-            let code = &relocate(table.export.code, &maps, config);
+            let code = &relocate(table.export.code, &maps, &constants);
             bundle.add_program("weft_export", &ProgramSpec { code, ..table.export });
         }
         for (name, program) in [
@@ -113,7 +114,7 @@ pub fn build_bundle(config: Config) -> Vec<u8> {
             ("weft_learn", objects.learn_pod),
             ("weft_learn", objects.learn_tunnel),
         ] {
-            let code = &relocate(program.code, &maps, config);
+            let code = &relocate(program.code, &maps, &constants);
             bundle.add_program(name, &ProgramSpec { code, ..program });
         }
         families.extend(config.uplink.map(|device| (objects, maps, device)));
@@ -123,16 +124,16 @@ pub fn build_bundle(config: Config) -> Vec<u8> {
             ("weft_outer", objects.learn_outer, TcxHook::Egress),
             ("weft_decap", objects.decapsulate, TcxHook::Ingress),
         ] {
-            let code = &relocate(program.code, &maps, config);
+            let code = &relocate(program.code, &maps, &constants);
             bundle.add_tcx_program(name, &ProgramSpec { code, ..program }, device, hook);
         }
     }
     bundle.finish(btf)
 }
 
-/// Patches map indexes and the constants of `config` into eBPF code, replacing the placeholders
+/// Patches map indexes and the fields of `struct config` into eBPF code, replacing the placeholders
 /// from `build.rs`. `maps` has the [`Bundle`] indexes of the maps, in the order of its `SYMBOLS`.
-fn relocate(code: &[[u8; 8]], maps: &[u32], config: Config) -> Vec<[u8; 8]> {
+pub(crate) fn relocate(code: &[[u8; 8]], maps: &[u32], constants: &[u64]) -> Vec<[u8; 8]> {
     /// A jump to the next instruction, which the verifier removes.
     const NOP: [u8; 8] = [0x05, 0, 0, 0, 0, 0, 0, 0];
     let mut code = code.to_vec();
@@ -142,7 +143,7 @@ fn relocate(code: &[[u8; 8]], maps: &[u32], config: Config) -> Vec<[u8; 8]> {
             // Load the field's value instead.
             Some(CONSTANTS) => {
                 let offset = u16_at(&code[at + 2], 2).unwrap_or(0);
-                let value = config.constants()[usize::from(offset) / 8].1.to_le_bytes();
+                let value = constants[usize::from(offset) / 8].to_le_bytes();
                 code[at][1] &= 0xf;
                 code[at][4..].copy_from_slice(&value[..4]);
                 code[at + 1][4..].copy_from_slice(&value[4..]);

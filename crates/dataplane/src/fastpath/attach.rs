@@ -3,22 +3,18 @@
 use std::collections::BTreeMap;
 
 use weft_proto::Family;
-use weft_proto::names::{VXLAN, is_host_ifname};
+use weft_proto::names::{GATEWAY_FILTER_PRIORITY, VXLAN, is_host_ifname};
 use weft_proto::settings::EncryptionMode;
 
 use super::slow_path::{SlowPathDevices, SlowPathReason};
 use crate::model::{Link, LinkKind, Mac, Observed};
 use crate::netlink::send_all;
 use crate::{DataplaneConfig, facts};
-use weft_netlink::codec::{Writer, attr_u32};
-use weft_netlink::request::Request;
-use weft_netlink::route::{self, TcObject};
+use weft_netlink::codec::attr_u32;
+use weft_netlink::route::{self, CLSACT_EGRESS, CLSACT_INGRESS, TcObject, filter_request};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::uapi::*;
 
-/// The tc parents of the `clsact` qdisc's two filter lists.
-const CLSACT_INGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_INGRESS;
-pub(super) const CLSACT_EGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_EGRESS;
 /// The tc priority of weft's IPv4 filters. The IPv6 filters use the next one.
 const FILTER_PRIORITY: u32 = 6784;
 /// The family and tc parent of each of weft's four filters on a device.
@@ -167,6 +163,8 @@ pub(super) fn read_tc_states(route: &mut NetlinkSocket) -> Result<TcStates, Netl
                 let is_slot =
                     |slot: &(Family, u32)| (filter_info(slot.0), slot.1) == (filter.info, parent);
                 match (SLOTS.iter().position(is_slot), filter.options) {
+                    // The driver's filter takes only packets that leave a container's network.
+                    (None, _) if filter.info >> 16 == GATEWAY_FILTER_PRIORITY => {}
                     (None, _) => tc.filtered = true,
                     // The first message for each priority is only a header, without options.
                     (Some(_), None) => {}
@@ -212,16 +210,4 @@ pub(super) fn attach(
 /// Removes weft's filters from a device, if it has any.
 pub(super) fn detach(route: &mut NetlinkSocket, device: u32) -> Result<(), NetlinkError> {
     attach(route, device, [None; 4])
-}
-
-/// Returns the request that sets the program of a filter, or removes the filter.
-pub(super) fn filter_request(device: u32, parent: u32, info: u32, program: Option<i32>) -> Request {
-    let filter = |kind| route::tc(kind, device, 1, parent, info).attr(TCA_KIND, "bpf");
-    let Some(program) = program else { return filter(RTM_DELTFILTER) };
-    let options = |w: &mut Writer| {
-        w.attr_u32(TCA_BPF_FD, program.cast_unsigned());
-        w.attr_str(TCA_BPF_NAME, "weft");
-        w.attr_u32(TCA_BPF_FLAGS, TCA_BPF_FLAG_ACT_DIRECT);
-    };
-    filter(RTM_NEWTFILTER).with(|w| w.nest(TCA_OPTIONS, options)).flags(NLM_F_CREATE)
 }

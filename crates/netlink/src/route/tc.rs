@@ -1,8 +1,13 @@
 //! Traffic control: qdiscs and filters.
 
-use crate::codec::{attr, text, u32_at};
+use crate::codec::{Writer, attr, text, u32_at};
 use crate::request::Request;
-use crate::uapi::{RTM_NEWQDISC, TC_H_CLSACT, TC_H_MAJ_MASK, TCA_KIND, TCA_OPTIONS, TCA_STATS};
+use crate::uapi::*;
+
+/// The tc parent of a `clsact` qdisc's ingress filters.
+pub const CLSACT_INGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_INGRESS;
+/// The tc parent of a `clsact` qdisc's egress filters.
+pub const CLSACT_EGRESS: u32 = TC_H_CLSACT & TC_H_MAJ_MASK | TC_H_MIN_EGRESS;
 
 /// A qdisc or a filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,4 +51,16 @@ pub fn tc(kind: u16, link: u32, handle: u32, parent: u32, info: u32) -> Request 
 /// drops its egress packets for an RCU grace period.
 pub fn new_clsact_qdisc(link: u32) -> Request {
     tc(RTM_NEWQDISC, link, TC_H_CLSACT & TC_H_MAJ_MASK, TC_H_CLSACT, 0).attr(TCA_KIND, "clsact")
+}
+
+/// Returns the request that sets the eBPF program of a filter, or removes the filter. `info` has its priority and protocol.
+pub fn filter_request(device: u32, parent: u32, info: u32, program: Option<i32>) -> Request {
+    let filter = |kind| tc(kind, device, 1, parent, info).attr(TCA_KIND, "bpf");
+    let Some(program) = program else { return filter(RTM_DELTFILTER) };
+    let options = |w: &mut Writer| {
+        w.attr_u32(TCA_BPF_FD, program.cast_unsigned());
+        w.attr_str(TCA_BPF_NAME, "weft");
+        w.attr_u32(TCA_BPF_FLAGS, TCA_BPF_FLAG_ACT_DIRECT);
+    };
+    filter(RTM_NEWTFILTER).with(|w| w.nest(TCA_OPTIONS, options)).flags(NLM_F_CREATE)
 }

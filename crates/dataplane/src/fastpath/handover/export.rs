@@ -14,14 +14,13 @@ use weft_bpf::connections::Signal;
 use weft_bpf::connections::export::{Command, Request, Response};
 use weft_netlink::conntrack;
 use weft_netlink::queue::PacketQueue;
-use weft_netlink::route::{self, TcObject};
+use weft_netlink::route::{self, CLSACT_EGRESS, TcObject, filter_request};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
 use weft_netlink::uapi::*;
 use weft_proto::Family;
 use weft_proto::names::BRIDGE;
 
 use super::entries::Timeouts;
-use crate::fastpath::attach::{CLSACT_EGRESS, filter_request};
 use crate::firewall::first_packet::tc_priority;
 use weft_nftables::layout::signals::HANDOVER_QUEUE;
 
