@@ -427,6 +427,11 @@ enum FastPathMode {
 
 impl shown::Shown for FastPathMode {}
 
+/// Returns false if `FAST_PATH=off` forbids all use of eBPF.
+pub fn allows_ebpf(env: &dyn Env) -> bool {
+    Reader::new(env, &Flags::default()).keyword("FAST_PATH", FAST_PATH_MODES) != FastPathMode::Off
+}
+
 fn read_config(r: &mut Reader<'_>) -> Config {
     let loopback = SocketAddr::from(([127, 0, 0, 1], weft_proto::names::VXLAN_PORT));
     let optional_dir =

@@ -181,11 +181,11 @@ impl Driver {
         Ok(endpoint)
     }
 
-    /// Hides the container's second address, if Docker has added it since [`Self::join`].
+    /// Translates the container's second address, if Docker has added it since [`Self::join`].
     pub(crate) async fn finish_join(&self, id: &str) {
         let sandbox = self.state().endpoint(id).and_then(|endpoint| endpoint.sandbox.clone());
         if let Some(sandbox) = sandbox {
-            self.reconcile_second_address(&sandbox, Trigger::Joined).await;
+            self.reconcile_second_address(&sandbox, Trigger::Changed).await;
         }
     }
 

@@ -13,6 +13,7 @@ use weft_proto::api::{LeaseInfo, NetworkInfo};
 
 use crate::agent::{AgentError, LOCAL_TIMEOUT};
 use crate::driver::Driver;
+use crate::second_address::host::sync_routes;
 use crate::state::{Endpoint, NETWORK_USER, Network, OWNER_PREFIX};
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,6 +29,9 @@ pub(crate) async fn run(driver: Arc<Driver>) {
             // Load the fast path for an agent that is not permitted to. There is usually no request.
             let _ = weft_bpf::delegation::serve(&driver.run_dir);
             release_dead_endpoints(&driver).await;
+            if let Err(error) = sync_routes() {
+                problems.push(format!("cannot update the routes on docker_gwbridge: {error}"));
+            }
             // This starts and ends holds.
             drop(driver.holds());
             let reconciled = async {

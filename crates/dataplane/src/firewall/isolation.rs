@@ -4,11 +4,11 @@
 //! So the rules depend only on the subnets. A set lists the veths of Docker's containers, whose egress
 //! traffic must use `docker_gwbridge`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 use weft_netlink::codec::ifname;
-use weft_netlink::uapi::{NF_DROP, NFT_RETURN};
+use weft_netlink::uapi::{NF_ACCEPT, NF_DROP, NFT_RETURN};
 use weft_nftables::expr::{REG, Rule};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, DOCKER_GATEWAY_BRIDGE, POD_GROUP};
@@ -84,6 +84,25 @@ pub(crate) fn add_host_rules(
         add("prerouting", to_host.iif_prefix(BRIDGE).dnat_to(own));
         let from_host = of_family(&subnet).destination(subnet).source_local();
         add("marked", from_host.snat_to_ports(address, FIRST_UNPRIVILEGED_PORT, u16::MAX));
+    }
+}
+
+/// Adds the NAT rules for the containers whose address `weft-driver` translates. They must follow
+/// [`add_host_rules`], and precede masquerading.
+pub(crate) fn add_docker_rules(
+    isolated: &[IsolatedSubnet],
+    overlay: Ipv4Addr,
+    add: &mut AddRule<'_>,
+) {
+    let routed = isolated.iter().filter(|network| network.is_local && !network.is_internal);
+    for subnet in routed.map(|network| network.subnet).filter(|it| it.addr().is_ipv4()) {
+        // A reply to any other address outside the subnet would come from the container's second address.
+        let to_container = entering(subnet).load_oif(REG).lookup(CONFINED_SET, REG, None);
+        add("marked", to_container.snat(overlay));
+        // The host's connections to published ports come from the subnet's gateway address.
+        let from_gateway =
+            of_family(&subnet).source(subnet).oif(DOCKER_GATEWAY_BRIDGE).source_local();
+        add("postrouting", from_gateway.verdict(NF_ACCEPT, None));
     }
 }
 

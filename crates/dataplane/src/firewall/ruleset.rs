@@ -144,6 +144,9 @@ fn add_rules(params: RulesetParams<'_>, add: &mut AddRule<'_>) {
     }
     params.guard.add_rules(&[ranges, &params.config.no_masquerade_cidrs].concat(), add);
     isolation::add_host_rules(params.isolated, params.overlay, add);
+    if let Some(overlay) = overlay {
+        isolation::add_docker_rules(params.isolated, overlay, add);
+    }
     snat_kube_proxy_marked(overlay, add);
     egress::masquerade(ranges, params.tunnel_ports().collect(), params.config, add);
     egress::masquerade_into_tunnel(ranges, add);

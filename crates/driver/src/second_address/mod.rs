@@ -1,31 +1,37 @@
-//! Hides the address that Docker gives a container on `docker_gwbridge`, so that the container sees one address.
+//! Translates the address that Docker gives a container on `docker_gwbridge`, so that the container sees one address.
 //!
-//! The container's default route uses its weft interface. A mark reroutes egress traffic through the other
-//! interface, with SNAT, and published ports get DNAT. Where the address cannot be hidden before the process
-//! starts, only that DNAT is added. All state is in the container's namespace, and works without the driver.
-//! See `docs/design/docker.md`.
+//! The translation happens on the host, and works without the driver. The container gets only a default route
+//! and a neighbor entry for its gateway. See `docs/design/docker.md`.
 
-mod kernel;
-mod rules;
+mod container;
+pub(crate) mod host;
+mod legacy;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use tokio::sync::Mutex;
+use anyhow::{Result, ensure};
 use tokio::task::spawn_blocking;
+use weft_bpf::gateway::Translation;
+use weft_config::{ProcessEnv, allows_ebpf};
+use weft_host::lock;
 
-use self::kernel::Container;
-use self::rules::Layout;
+use self::container::Container;
+
+/// How often a starting container is checked for its default route, before Docker 28.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// If that check is this late, the container's process may be using its second address.
+const MAX_START_DELAY: Duration = Duration::from_millis(200);
 
 /// Why a container's namespace is reconciled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trigger {
     /// Docker is about to add a weft interface.
     Joining,
-    /// Docker has added that interface, and the one on `docker_gwbridge` if the container needs it.
-    Joined,
     /// The container's networks may have changed.
     Changed,
     /// dockerd has exited. A live restore finds a container's interfaces by their addresses.
@@ -33,54 +39,64 @@ pub(crate) enum Trigger {
 }
 
 /// What this run of the driver knows about a namespace.
-#[derive(Debug, Clone, Copy, Default)]
-struct Known {
-    /// True from `Joining` to `Joined`, if the namespace existed and lacked the second interface. No process
-    /// can then have seen the second address.
-    may_hide: bool,
-    table: Table,
-}
-
-/// The content of the nftables table.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Table {
-    #[default]
-    Unknown,
-    Absent,
-    For(Layout),
-}
-
-/// Reconciles one namespace at a time.
 #[derive(Default)]
-pub(crate) struct SecondAddresses(Mutex<BTreeMap<PathBuf, Known>>);
+struct Known {
+    /// True if an interface on `docker_gwbridge` would be new, so that no process can depend on its address.
+    may_translate: bool,
+    attached: Option<Translation>,
+}
+
+/// Reconciles each namespace in one thread at a time.
+#[derive(Default)]
+pub(crate) struct SecondAddresses(Mutex<BTreeMap<PathBuf, Arc<Mutex<Known>>>>);
 
 impl SecondAddresses {
-    /// Reconciles the namespace at `path`. `own_addresses` are its IPv4 addresses in the weft networks that
-    /// are not internal, the oldest first. A failure is logged, and leaves the second address in use.
-    pub(crate) async fn reconcile(
-        &self,
-        path: &Path,
-        own_addresses: Vec<IpAddr>,
-        trigger: Trigger,
-    ) {
-        let mut all = self.0.lock().await;
-        all.retain(|path, _| path.exists());
-        let (mut known, netns) = (all.remove(path).unwrap_or_default(), path.to_owned());
-        let task = spawn_blocking(move || {
-            let Some(mut container) = Container::open(&netns)? else { return Ok(Known::default()) };
-            let result = apply(&mut container, &mut known, &own_addresses, trigger);
-            // A container's start must not wait until the sockets are closed.
-            spawn_blocking(move || drop(container));
-            result.map(|()| known)
-        });
-        match task.await.map_err(anyhow::Error::from).flatten() {
-            Ok(known) => _ = all.insert(path.to_owned(), known),
-            Err(error) => {
-                let netns = path.display();
-                tracing::warn!(%netns, "cannot translate a container's second address: {error:#}");
+    /// Reconciles the namespace at `path`. `own` are its IPv4 addresses in the weft networks that are not
+    /// internal, the oldest first. A failure is logged, and leaves the second address in use.
+    pub(crate) async fn reconcile(&self, path: &Path, own: Vec<IpAddr>, trigger: Trigger) {
+        let known = {
+            let mut all = lock(&self.0);
+            all.retain(|path, known| Arc::strong_count(known) > 1 || path.exists());
+            Arc::clone(all.entry(path.to_owned()).or_default())
+        };
+        let netns = path.to_owned();
+        let task = spawn_blocking(move || match Container::open(&netns)? {
+            Some(mut container) => apply(&mut container, &mut lock(&known), &own, trigger),
+            // Before Docker 28, the namespace appears after Docker's last call to the driver.
+            None if trigger == Trigger::Joining && own.len() == 1 => {
+                let follow = move || log_failure(&netns, follow_start(&netns, &known, &own));
+                Ok(std::thread::Builder::new().spawn(follow).map(drop)?)
             }
-        }
+            None => Ok(()),
+        });
+        log_failure(path, task.await.map_err(anyhow::Error::from).flatten());
     }
+}
+
+fn log_failure(netns: &Path, result: Result<()>) {
+    if let Err(error) = result {
+        tracing::warn!(netns = %netns.display(), "a container keeps its second address: {error:#}");
+    }
+}
+
+/// Translates the second address as soon as Docker has configured the namespace, while it prepares the process.
+fn follow_start(path: &Path, known: &Mutex<Known>, own: &[IpAddr]) -> Result<()> {
+    let started = Instant::now();
+    let mut last_check = started;
+    while last_check < started + START_TIMEOUT {
+        let this_check = Instant::now();
+        if let Some(mut container) = Container::open(path)?
+            && !container.list_default_routes()?.is_empty()
+        {
+            let mut known = lock(known);
+            known.may_translate = last_check.elapsed() < MAX_START_DELAY;
+            ensure!(known.may_translate, "the driver was too slow for a Docker older than 28");
+            return apply(&mut container, &mut known, own, Trigger::Changed);
+        }
+        last_check = this_check;
+        std::thread::sleep(START_POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 fn apply(
@@ -90,45 +106,44 @@ fn apply(
     trigger: Trigger,
 ) -> Result<()> {
     let observed = container.observe(own)?;
-    let may_hide = match trigger {
-        Trigger::Joining => {
-            known.may_hide = !observed.has_gateway_interface;
-            return Ok(());
-        }
-        Trigger::EngineExited => {
-            let hidden = observed.layout.filter(|layout| layout.is_hidden);
-            return hidden.map_or(Ok(()), |layout| container.reveal_address(&layout));
-        }
-        Trigger::Joined => std::mem::take(&mut known.may_hide),
-        Trigger::Changed => {
-            // Before Docker 28, `Joined` may come only with the next change of networks.
-            known.may_hide &= !observed.has_gateway_interface;
-            false
-        }
-    };
-    let Some(mut layout) = observed.layout else {
-        let needs_cleanup = trigger == Trigger::Changed && known.table != Table::Absent;
-        if needs_cleanup && !observed.has_gateway_interface {
-            container.clean_up()?;
-            known.table = Table::Absent;
+    let Some(bridge) = &observed.bridge else {
+        // Either the container is new, or a bridge network has replaced docker_gwbridge.
+        *known = Known { may_translate: true, attached: None };
+        legacy::remove(container)?;
+        if let Some(first) = observed.first.filter(|_| observed.own_default_route.is_some()) {
+            container.remove_gateway(&first)?;
+            host::detach(&first)?;
         }
         return Ok(());
     };
-    let starts_hiding = may_hide && !layout.is_hidden && container.allows_hiding(&observed)?;
-    if starts_hiding {
-        container.add_routing_rules(&observed, &layout)?;
-        layout.is_hidden = true;
+    let (Some(first), Some(second)) = (&observed.first, &observed.second) else { return Ok(()) };
+    let is_legacy = legacy::is_hidden(container)?;
+    let is_hidden = is_legacy || host::read_record(&second.peer).is_some();
+    if trigger == Trigger::EngineExited && is_hidden {
+        return container.reveal_address(second);
     }
-    if known.table != Table::For(layout) {
-        container.replace_table(Some(&layout))?;
-        known.table = Table::For(layout);
+    if trigger != Trigger::Changed {
+        return Ok(());
     }
-    if starts_hiding {
-        container.set_default_route(&layout)?;
+    let has_moved = observed.own_default_route.is_some_and(|link| link != first.link.index);
+    if is_legacy && !has_moved {
+        return legacy::hide_address(container, second, bridge);
     }
-    if layout.is_hidden {
-        container.move_default_route(&observed, &layout)?;
-        container.hide_address(&layout)?;
+    if !is_hidden {
+        if !(observed.has_dockers_route && std::mem::take(&mut known.may_translate)) {
+            return legacy::repair_visible(container);
+        }
+        ensure!(allows_ebpf(&ProcessEnv), "the translation needs eBPF, but FAST_PATH is off");
     }
-    Ok(())
+    let translation = host::plan(first, second, bridge)?;
+    if known.attached != Some(translation) {
+        host::attach(&translation, second.address, first.gateway())?;
+        known.attached = Some(translation);
+    }
+    // A default route that the container has deleted stays deleted.
+    if observed.has_dockers_route || has_moved {
+        container.set_gateway(first, bridge.mac, second.link.mtu)?;
+        legacy::remove(container)?;
+    }
+    container.hide_address(second)
 }

@@ -345,18 +345,9 @@ impl RuleSpec {
     }
 }
 
-/// Creates a rule of weft's in a pod's namespace, which skips to the rules with the priority `target`.
-pub fn new_goto_rule(family: Family, priority: u32, target: u32) -> Request {
-    own_rule(RTM_NEWRULE, family, FR_ACT_GOTO, priority).attr(FRA_GOTO, target).create()
-}
-
 /// Deletes the first rule of weft's with this priority in a pod's namespace.
 pub fn delete_own_rule(family: Family, priority: u32) -> Request {
-    own_rule(RTM_DELRULE, family, FR_ACT_UNSPEC, priority)
-}
-
-fn own_rule(kind: u16, family: Family, action: u8, priority: u32) -> Request {
-    Request::new(kind, |w| w.raw(&[family.af_number(), 0, 0, 0, 0, 0, 0, action]))
+    Request::new(RTM_DELRULE, |w| w.raw(&[family.af_number(), 0, 0, 0, 0, 0, 0, FR_ACT_UNSPEC]))
         .with(|w| w.words(&[0]))
         .attr(FRA_PRIORITY, priority)
         .attr(FRA_PROTOCOL, RT_PROTOCOL)

@@ -298,6 +298,10 @@ impl Rule {
         self.meta(NFT_META_NFPROTO, reg)
     }
 
+    pub fn load_oif(self, reg: u32) -> Self {
+        self.meta(NFT_META_OIFNAME, reg)
+    }
+
     pub fn load_iif(self, reg: u32) -> Self {
         self.meta(NFT_META_IIFNAME, reg)
     }

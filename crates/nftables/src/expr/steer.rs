@@ -114,24 +114,9 @@ impl Rule {
         self.payload(NFT_PAYLOAD_LL_HEADER, 0, 6, reg)
     }
 
-    /// Matches if the input interface has this index.
-    pub fn iif_index(self, index: u32) -> Self {
-        self.load_iif_index(REG).equals(REG, &index.to_ne_bytes())
-    }
-
-    /// Matches if the output interface has this index.
-    pub fn oif_index(self, index: u32) -> Self {
-        self.meta(NFT_META_OIF, REG).equals(REG, &index.to_ne_bytes())
-    }
-
     /// Matches if the packet's route has this next hop.
     pub fn next_hop(self, address: IpAddr) -> Self {
         self.load_next_hop(Family::of(address)).equals(REG, &octets(address))
-    }
-
-    /// Matches if the route to the destination uses the interface with this index.
-    pub fn routed_via_index(self, index: u32) -> Self {
-        self.load_route_oif_index(REG).equals(REG, &index.to_ne_bytes())
     }
 
     /// Loads the index of the interface of the route to the destination into `reg`.

@@ -22,9 +22,6 @@ signals! {
     FORWARDED_MARK: u32 = 0x48;
     /// Packet mark of the DNS queries that the resolver forwards, in a container's network namespace.
     RESOLVER_MARK: u32 = 0x28;
-    /// The bit of a packet mark that selects the route through `docker_gwbridge`, in a container's network
-    /// namespace.
-    GATEWAY_MARK: u32 = 1 << 20;
     /// The bits of a packet mark that select the routing table of an egress IP, or of a pool's gateway.
     EGRESS_ROUTE_MASK: u32 = 0xff00_0000;
     /// The packet mark that requests masquerading. It is kube-proxy's default, which other software

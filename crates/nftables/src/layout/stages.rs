@@ -102,16 +102,12 @@ stages! {
     HostPortPrerouting: NFT_TABLE, "prerouting", Nat, PRE_ROUTING, DNAT + 1;
     /// Runs after other software's DNAT.
     ApiVipPrerouting: API_VIP[0], "prerouting", Nat, PRE_ROUTING, DNAT + 1;
-    /// Exists only in Docker's containers. Runs after the container's own DNAT.
-    GatewayDnat: GATEWAY, "prerouting-dnat", Nat, PRE_ROUTING, DNAT + 10;
     /// Sees only packets that no other software has translated.
     ServicePreroutingUnserved: SERVICES, "prerouting-unserved", Nat, PRE_ROUTING, 0;
     /// Runs after the service proxy's last attempt.
     BalancerPreroutingUnserved: BALANCER, "prerouting-unserved", Nat, PRE_ROUTING, 1;
     /// Runs directly after all DNAT chains, whatever their priorities.
     ServicePreroutingTranslated: SERVICES, "prerouting-translated", Filter, PRE_ROUTING, DNAT + 1;
-    /// Exists only in Docker's containers. Runs after DNAT.
-    GatewayPrerouting: GATEWAY, "prerouting", Filter, PRE_ROUTING, DNAT + 30;
     /// Exists only in the table for a rollback. Sees the aliases before the next stage replaces them.
     RollbackRecord: BALANCER, "rollback-record", Filter, PRE_ROUTING, 499;
     /// Runs after the reverse path checks and the marks of other software, and before routing.
@@ -151,8 +147,6 @@ stages! {
     TakeoverOutput: TAKEOVER, "output", Filter, LOCAL_OUT, CONNTRACK + 1;
     /// Runs after conntrack.
     DnsOutput: DNS, "output", Filter, LOCAL_OUT, -160;
-    /// Exists only in Docker's containers. Runs after the container's own marks are set.
-    GatewayOutput: GATEWAY, "output", Route, LOCAL_OUT, MANGLE + 10;
     /// Exists only in containers in which the kernel forbids stateless NAT. Runs before Docker's DNAT.
     ResolverDnat: RESOLVER, "output-dnat", Nat, LOCAL_OUT, DNAT - 50;
     /// Runs before the DNAT of kube-proxy.
@@ -161,8 +155,6 @@ stages! {
     HostPortOutput: NFT_TABLE, "output", Nat, LOCAL_OUT, DNAT + 1;
     /// Runs after other software's DNAT.
     ApiVipOutput: API_VIP[0], "output", Nat, LOCAL_OUT, DNAT + 1;
-    /// Exists only in Docker's containers. Runs after the container's own DNAT.
-    GatewayOutputDnat: GATEWAY, "output-dnat", Nat, LOCAL_OUT, DNAT + 10;
     /// Sees only packets that no other software has translated.
     ServiceOutputUnserved: SERVICES, "output-unserved", Nat, LOCAL_OUT, 0;
     /// Runs after the service proxy's last attempt.
@@ -182,8 +174,6 @@ stages! {
     CanarySink: NFT_TABLE, "canary-sink", Nat, POST_ROUTING, CONNTRACK + 1;
     /// Runs before all masquerading.
     BalancerSnat: BALANCER, "postrouting", Nat, POST_ROUTING, SNAT - 10;
-    /// Exists only in Docker's containers. Runs before the container's own SNAT.
-    GatewaySnat: GATEWAY, "postrouting", Nat, POST_ROUTING, SNAT - 9;
     /// Sees the connections that got no egress IP, before all masquerading.
     EgressGuard: NFT_TABLE, "egress-guard", Nat, POST_ROUTING, SNAT - 5;
     /// Runs before the masquerading of kube-proxy and of the service proxy.

@@ -23,7 +23,7 @@ pub const PROBE: &str = "weft-fib";
 /// The service proxy.
 pub const SERVICES: &str = "weft-services";
 
-/// Translates a Docker container's address on `docker_gwbridge`, in the container's network namespace.
+/// Exists only inside the Docker containers that have been running since weft 0.3.0.
 pub const GATEWAY: &str = "weft-gateway";
 
 /// Exists while denied TCP connections are being reset.

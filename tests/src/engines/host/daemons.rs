@@ -89,10 +89,16 @@ impl Host {
     /// Starts the driver as its unit does: with the listening socket as descriptor 3, and with limited
     /// capabilities.
     pub fn start_driver(&self) -> Result<()> {
+        self.start_driver_with(&[])
+    }
+
+    /// Like [`Self::start_driver`], with settings such as `NAME=VALUE`.
+    pub fn start_driver_with(&self, settings: &[&str]) -> Result<()> {
         let socket = OwnedFd::from(self.open_driver_socket()?);
         let spawn = r#"exec 3<&0; setsid sh -c 'LISTEN_FDS=1 LISTEN_PID=$$ exec "$@"' - "$@" &"#;
         let capabilities = driver_bounding_set()?;
-        let argv = ["setpriv", "--no-new-privs", &capabilities, "/usr/lib/weft/weft-driver"];
+        let driver = ["setpriv", "--no-new-privs", &capabilities, "/usr/lib/weft/weft-driver"];
+        let argv = [&["env"], settings, &driver].concat();
         self.spawn_daemon(DRIVER, spawn, &argv, socket.into())
     }
 

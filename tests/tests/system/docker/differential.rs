@@ -239,7 +239,7 @@ fn commands_names_and_connections_work_as_on_a_bridge() -> Result {
         let results = [bridge.run(container, &command)?, weft.run(container, &command)?];
         history.push(command);
         ensure!(results[0].is_ok() == results[1].is_ok(), "{results:?}, after {history:#?}");
-        // Earlier versions of Docker leave no time to hide the second address.
+        // With earlier versions of Docker, a driver that is starved of CPU time leaves the second address.
         if is_start && version == Docker::Sid {
             let sides =
                 [bridge.sees_own_addresses(container)?, weft.sees_own_addresses(container)?];

@@ -61,7 +61,7 @@ pub(super) fn ask_from(netns: &Netns, server: SocketAddr) -> Result<String> {
 }
 
 /// Returns the IPv4 addresses that a container sees on its interfaces.
-pub(super) fn visible_addresses(host: &Host, container: &str) -> Result<BTreeSet<IpAddr>> {
+pub(crate) fn visible_addresses(host: &Host, container: &str) -> Result<BTreeSet<IpAddr>> {
     let list = host
         .container_netns(container)?
         .exec(&["ip", "-o", "-4", "address", "show", "scope", "global"])?;

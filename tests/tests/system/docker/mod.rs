@@ -3,7 +3,7 @@
 mod bridge_parity;
 mod daemon_options;
 mod differential;
-mod driver;
+pub(crate) mod driver;
 mod faults;
 mod firewall;
 mod held_addresses;
@@ -11,7 +11,7 @@ mod host_daemons;
 mod hosts;
 mod names;
 mod nomad;
-mod one_address;
+pub(crate) mod one_address;
 mod package;
 mod podman;
 pub(crate) mod systemd_hosts;

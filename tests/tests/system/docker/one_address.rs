@@ -1,7 +1,8 @@
 //! A container sees one address, on which it also gets the connections to its published ports.
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpStream};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 
 use anyhow::ensure;
 use weft_lab::netns::Netns;
@@ -25,94 +26,191 @@ fn wait_page(cluster: &Cluster, port: u16, hostname: &str) -> Result {
     wait_until("the published port", WAIT_TIMEOUT, get).map(drop)
 }
 
-fn wait_published(cluster: &Cluster, port: u16, hostname: &str) -> Result {
+pub(crate) fn wait_published(cluster: &Cluster, port: u16, hostname: &str) -> Result {
     let published = SocketAddr::new(cluster.node(1).plan.address, port);
     let answers = || Ok(ask_from(&cluster.underlay(), published)? == hostname);
     wait_until("the published port", WAIT_TIMEOUT, answers).map(drop)
 }
 
-fn expect_egress(cluster: &Cluster, client: &Netns) -> Result {
+pub(crate) fn expect_egress(cluster: &Cluster, client: &Netns) -> Result {
     let outside = SocketAddr::new(cluster.plan.gateway, ECHO_PORT);
     client.run(|| TcpStream::connect_timeout(&outside, WAIT_TIMEOUT))??;
     Ok(())
 }
 
-fn wait_one_address(host: &Host, container: &str, network: &str) -> Result {
+pub(super) fn wait_one_address(host: &Host, container: &str, network: &str) -> Result {
     let expected = BTreeSet::from([host.address(container, network)?]);
     let is_alone = || Ok(visible_addresses(host, container)? == expected);
     wait_until("a single address", WAIT_TIMEOUT, is_alone).map(drop)
 }
 
+/// Returns a container's nftables tables, routing rules, routes and neighbors, for IPv4.
+fn list_network_state(host: &Host, container: &str) -> Result<Vec<String>> {
+    let script = "nft list tables; ip -4 rule; ip -4 route show table all; ip -4 neighbor show nud permanent";
+    let state = host.container_netns(container)?.exec(&["sh", "-ec", script])?;
+    Ok(state.lines().map(|line| line.trim().to_owned()).collect())
+}
+
 #[test]
-fn a_published_port_reaches_a_server_on_either_address() -> Result {
+fn a_container_has_only_what_it_has_on_a_bridge_and_the_resolver() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let [host] = Host::start_all(&cluster)?;
+    host.create_network("app", "10.46.0.0/24", &[])?;
+    host.sh("docker network create --subnet 10.99.0.0/24 plain")?;
+    host.run("bridged", &["--network", "plain", "--ip", "10.99.0.200", "-p", "8001:80"])?;
+    host.run("woven", &["--network", "app", "--ip", "10.46.0.200", "-p", "8002:80"])?;
+    wait_one_address(&host, "woven", "app")?;
+    let on_bridge = list_network_state(&host, "bridged")?.join("\n").replace("10.99.", "10.46.");
+    let mut added = list_network_state(&host, "woven")?;
+    added.retain(|line| !on_bridge.lines().any(|it| it == line) && !line.contains("weft-resolver"));
+    let bridge_mac = host.sh("ip -brief link show docker_gwbridge | awk '{print $3}'")?;
+    let expected = [
+        "default via 10.46.0.1 dev eth0 proto 117 metric 100 onlink".to_owned(),
+        format!("10.46.0.1 dev eth0 lladdr {bridge_mac} PERMANENT proto 117"),
+    ];
+    assert_eq!(added, expected);
+    Ok(())
+}
+
+#[test]
+fn a_published_port_reaches_a_server_on_its_hostname() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let [host] = Host::start_all(&cluster)?;
     host.create_network("app", "10.46.0.0/24", &[])?;
     let server = serve_on("$(hostname -i | sed s/::ffff://)");
-    host.docker(&[
-        "run",
-        "-d",
-        "-h",
-        "web",
-        "--network",
-        "app",
-        "-p",
-        "8001:3000",
-        IMAGE,
-        "sh",
-        "-c",
-        &server,
-    ])?;
-    wait_page(&cluster, 8001, "web")?;
-
-    // With this setting, every version of Docker leaves the second address visible.
-    let flags =
-        ["--network", "app", "-p", "8002:3000", "--sysctl", "net.ipv4.conf.all.arp_ignore=1"];
-    host.run("legacy", &flags)?;
-    let mut addresses = visible_addresses(&host, "legacy")?;
-    addresses.remove(&host.address("legacy", "app")?);
-    let [second] = Vec::from_iter(addresses)[..] else { anyhow::bail!("no second address") };
-    host.docker(&["exec", "-d", "legacy", "sh", "-c", &serve_on(&second.to_string())])?;
-    wait_page(&cluster, 8002, "legacy")
+    host.sh(&format!("docker run -d -h web --network app -p 8001:3000 {IMAGE} sh -c '{server}'"))?;
+    wait_page(&cluster, 8001, "web")
 }
 
 /// Admits only the packets for each interface's own subnet, as gluetun does.
-const VPN_FIREWALL: &str = "iptables -P INPUT DROP
+pub(crate) const VPN_FIREWALL: &str = "iptables -P INPUT DROP
     iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT
     ip -4 route show scope link | while read subnet _ link _; do
         iptables -A INPUT -i $link -d $subnet -j ACCEPT
     done";
 
 #[test]
-fn a_published_port_passes_the_containers_own_firewall() -> Result {
+fn a_container_manages_its_own_firewall() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
+    let _server = EchoServer::start(&cluster.underlay(), "outside")?;
     let [host] = Host::start_all(&cluster)?;
     host.create_network("app", "10.46.0.0/24", &[])?;
-    let flags = ["--network", "app", "-p", "8001:80", "--sysctl", "net.ipv4.conf.all.arp_ignore=1"];
-    host.run("vpn", &flags)?;
+    host.run("vpn", &["--network", "app", "-p", "8001:80", "-p", "8002:81"])?;
+    wait_one_address(&host, "vpn", "app")?;
     let netns = host.container_netns("vpn")?;
-    wait_until("the driver's table", WAIT_TIMEOUT, || {
-        Ok(netns.exec(&["nft", "list tables"])?.contains("weft-gateway"))
-    })?;
-    netns.exec(&["sh", "-ec", VPN_FIREWALL])?;
-    wait_published(&cluster, 8001, "vpn")
+    let script = format!(
+        "nft flush ruleset; {VPN_FIREWALL}
+        iptables -P OUTPUT DROP; iptables -A OUTPUT -o eth0 -m mark --mark 0 -j ACCEPT
+        iptables -t nat -A PREROUTING -i eth0 -p tcp --dport 81 -j REDIRECT --to-ports 80"
+    );
+    netns.exec(&["sh", "-ec", &script])?;
+    expect_egress(&cluster, &netns)?;
+    wait_published(&cluster, 8001, "vpn")?;
+    wait_published(&cluster, 8002, "vpn")
 }
 
 #[test]
-#[ignore = "needs Docker 28; `make test-engines` runs it"]
+fn datagrams_of_any_size_and_icmp_errors_are_translated() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let [host] = Host::start_all(&cluster)?;
+    host.create_network("app", "10.46.0.0/24", &[])?;
+    host.run("web", &["--network", "app", "-p", "8001:53/udp", "-p", "8002:54/udp"])?;
+    wait_one_address(&host, "web", "app")?;
+    let (netns, outside) = (host.container_netns("web")?, cluster.underlay());
+    let bind = |netns: &Netns, port: u16| -> Result<UdpSocket> {
+        let socket = netns.run(|| UdpSocket::bind(("0.0.0.0", port)))??;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        Ok(socket)
+    };
+    let (server, client) = (bind(&netns, 53)?, bind(&outside, 0)?);
+    client.connect((cluster.node(1).plan.address, 8001))?;
+    // The second size exceeds only the container's MTU, and the third needs fragments.
+    for size in [100, 1472, 4000] {
+        let (sent, mut received) = (vec![7; size], vec![0; size]);
+        client.send(&sent)?;
+        let (len, source) = server.recv_from(&mut received)?;
+        assert_eq!((len, source), (size, client.local_addr()?));
+        server.send_to(&received, source)?;
+        assert_eq!((client.recv(&mut received)?, &received), (size, &sent));
+    }
+    for (from, closed) in [(&outside, cluster.node(1).plan.address), (&netns, cluster.plan.gateway)]
+    {
+        let socket = bind(from, 0)?;
+        socket.connect((closed, 8002))?;
+        socket.send(b"query")?;
+        assert_eq!(
+            socket.recv(&mut [0]).map_err(|it| it.kind()),
+            Err(ErrorKind::ConnectionRefused)
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn the_host_reaches_a_container_and_its_routes_go_with_the_container() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let node = cluster.node(1);
+    let [host] = Host::start_all(&cluster)?;
+    host.create_network("app", "10.46.0.0/24", &[])?;
+    host.run("web", &["--network", "app", "-p", "8001:80"])?;
+    wait_one_address(&host, "web", "app")?;
+    let address = host.address("web", "app")?;
+    assert_eq!(ask_from(&node.netns(), (address, 80).into())?, "web");
+    // Another source than the one that the route selects.
+    host.sh(&format!("busybox ping -c 1 -W 10 -I {} {address}", node.plan.address))?;
+    // As on a bridge, the host's connections to a published port come from the gateway.
+    let trust_gateway = "iptables -A INPUT ! -s 10.46.0.1 -p tcp --dport 80 -j DROP";
+    host.container_netns("web")?.exec(&["sh", "-c", trust_gateway])?;
+    assert_eq!(ask_from(&node.netns(), ([127, 0, 0, 1], 8001).into())?, "web");
+
+    let list_routes = || host.sh("ip -4 route show table all proto 118");
+    assert_eq!(list_routes()?.lines().count(), 2);
+    host.sh("docker rm --force web")?;
+    wait_until("the removal of the routes", WAIT_TIMEOUT, || Ok(list_routes()?.is_empty()))
+        .map(drop)
+}
+
+#[test]
+fn without_ebpf_a_container_keeps_both_addresses() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let _server = EchoServer::start(&cluster.underlay(), "outside")?;
+    let [host] = Host::start_all(&cluster)?;
+    host.create_network("app", "10.46.0.0/24", &[])?;
+    host.stop_daemon(DRIVER)?;
+    host.start_driver_with(&["FAST_PATH=off"])?;
+    host.run("web", &["--network", "app", "-p", "8001:80"])?;
+    wait_until("the reason", WAIT_TIMEOUT, || Ok(host.log(DRIVER).contains("FAST_PATH is off")))?;
+    let state = list_network_state(&host, "web")?;
+    ensure!(!state.concat().contains("proto 117"), "{state:?}");
+
+    // A later driver leaves the running container alone.
+    host.stop_daemon(DRIVER)?;
+    host.start_driver()?;
+    host.sh("docker rename web renamed")?;
+    host.wait_answer("renamed", "renamed", 80, "web")?;
+    assert_eq!(visible_addresses(&host, "renamed")?.len(), 2);
+    expect_egress(&cluster, &host.container_netns("renamed")?)?;
+    wait_published(&cluster, 8001, "web")
+}
+
+#[test]
 fn the_second_address_is_hidden_through_a_containers_life() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let _server = EchoServer::start(&cluster.underlay(), "outside")?;
     let _on_host = EchoServer::start(&cluster.node(1).netns(), "host")?;
-    let host = Host::builder(&cluster, 1).docker(Docker::Sid).live_restore().start()?;
+    let host = Host::builder(&cluster, 1).live_restore().start()?;
     host.create_network("app", "10.46.0.0/24", &[])?;
     host.create_network("other", "10.46.1.0/24", &[])?;
     host.sh("docker network create plain")?;
-    let first_look = host.sh(&format!("docker run --rm --network app {IMAGE} ip -o -4 address"))?;
-    ensure!(first_look.matches("scope global").count() == 1, "{first_look}");
+    if host.docker_version() == Docker::Sid {
+        let first_look =
+            host.sh(&format!("docker run --rm --network app {IMAGE} ip -o -4 address"))?;
+        ensure!(first_look.matches("scope global").count() == 1, "{first_look}");
+    }
 
     let strict = "net.ipv4.conf.all.rp_filter=1";
     host.run("web", &["--network", "app", "-p", "8001:80", "--sysctl", strict])?;
+    wait_one_address(&host, "web", "app")?;
     let netns = host.container_netns("web")?;
     let expect_traffic = || {
         expect_egress(&cluster, &netns)?;
@@ -140,21 +238,20 @@ fn the_second_address_is_hidden_through_a_containers_life() -> Result {
     // A bridge replaces docker_gwbridge.
     host.sh("docker network connect plain web")?;
     expect_traffic()?;
-    wait_until("the removal of weft's rules", WAIT_TIMEOUT, || {
-        let state = netns.exec(&["sh", "-c", "nft list tables; ip rule; ip route"])?;
-        Ok(["weft-gateway", "6784", "metric 100"].iter().all(|text| !state.contains(text)))
+    wait_until("the removal of weft's gateway", WAIT_TIMEOUT, || {
+        Ok(!list_network_state(&host, "web")?.concat().contains("proto 117"))
     })?;
     host.sh("docker network disconnect plain web")?;
+    wait_one_address(&host, "web", "other")?;
     expect_traffic()
 }
 
 /// A VPN server forwards and masquerades on `eth0`, and may route its clients in a table of its own.
 #[test]
-#[ignore = "needs Docker 28; `make test-engines` runs it"]
 fn a_container_with_a_hidden_address_routes_for_its_clients() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let _server = EchoServer::start(&cluster.underlay(), "outside")?;
-    let host = Host::builder(&cluster, 1).docker(Docker::Sid).start()?;
+    let host = Host::builder(&cluster, 1).start()?;
     host.create_network("app", "10.46.0.0/24", &[])?;
     host.run("vpn", &["--network", "app", "--sysctl", "net.ipv4.ip_forward=1"])?;
     wait_one_address(&host, "vpn", "app")?;

@@ -11,6 +11,8 @@ use weft_tests::policy_lab::PolicyLab;
 use weft_tests::stream::SteadyStream;
 use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
 
+use crate::docker::driver::visible_addresses;
+use crate::docker::one_address::{VPN_FIREWALL, wait_published};
 use crate::docker::systemd_hosts::{
     DATABASE_IP, PACKAGE, copy_package, start_application, start_hosts, start_stream,
     wait_status_ok,
@@ -68,6 +70,37 @@ fn containers_keep_their_connections_addresses_and_names() -> Result {
         Ok(!one.sh("agent network ls")?.contains("10.47.1.0/24"))
     })
     .map(drop)
+}
+
+#[test]
+#[ignore = "needs the previous version's binaries: make test-upgrade"]
+fn containers_keep_their_egress_and_their_published_ports() -> Result {
+    let Versions { old, new } = Versions::find()?;
+    let (cluster, hosts) = start_hosts::<1>()?;
+    let [host] = &hosts;
+    let (outside, lan) = (cluster.underlay(), SocketAddr::new(cluster.plan.gateway, 0));
+    let mut streams = Vec::new();
+    copy_package(&old, &hosts)?;
+    start_application(&cluster, &hosts)?;
+    for (version, port) in [(&old, 8001), (&new, 8002), (&old, 8003), (&new, 8004)] {
+        copy_package(version, &hosts)?;
+        host.sh(&format!("dpkg --install {PACKAGE}"))?;
+        wait_status_ok(host)?;
+        let name = format!("web{port}");
+        host.run(&name, &["--network", "app", "-p", &format!("{port}:80")])?;
+        streams.push(SteadyStream::start_in(&host.container_netns(&name)?, &outside, lan)?);
+        (8001..=port).try_for_each(|port| wait_published(&cluster, port, &format!("web{port}")))?;
+    }
+    streams.into_iter().try_for_each(|stream| stream.stop().map(drop))?;
+
+    // With a visible second address, 0.3.0's DNAT defeats this firewall until the driver has repaired it.
+    if visible_addresses(host, "web8003")?.len() == 2 {
+        host.container_netns("web8003")?.exec(&["sh", "-ec", VPN_FIREWALL])?;
+        wait_published(&cluster, 8003, "web8003")?;
+    }
+    host.create_network("other", "10.47.2.0/24", &[])?;
+    host.sh("docker network connect other web8001; docker network disconnect app web8001")?;
+    wait_published(&cluster, 8001, "web8001")
 }
 
 #[test]
