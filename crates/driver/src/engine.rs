@@ -91,6 +91,10 @@ async fn connect(host: &str) -> Result<Docker, DockerError> {
         .await
 }
 
+pub(crate) fn api_version(docker: &Docker) -> (usize, usize) {
+    (docker.client_version().major_version, docker.client_version().minor_version)
+}
+
 /// What the events of one container ask for.
 #[derive(Default)]
 struct Changes {
@@ -134,10 +138,9 @@ impl<'a> Engine<'a> {
 
     /// Returns when dockerd exits or a request fails.
     async fn follow(&self) -> anyhow::Result<()> {
-        let version = self.docker.client_version();
-        let checks = (version.major_version, version.minor_version) >= GATEWAY_CHECK_API_VERSION;
+        let checks = api_version(&self.docker) >= GATEWAY_CHECK_API_VERSION;
         self.driver.engine_checks_gateway.store(checks, Relaxed);
-        tracing::info!(api = %version, "connected to Docker");
+        tracing::info!(api = %self.docker.client_version(), "connected to Docker");
         let repair = async {
             tokio::try_join!(self.catch_up(), self.repeat_restarts(), self.retry_missing_names())
         };
@@ -244,18 +247,19 @@ impl<'a> Engine<'a> {
     }
 
     async fn check_gateway_bridge(&self) -> Result<Option<Condition>, DockerError> {
-        let is_needed = {
-            let state = self.driver.state();
-            state.networks().any(|(id, _)| state.needs_gateway(id))
-        };
-        if !is_needed {
+        let subnets = self.driver.state().list_routed_subnets();
+        if subnets.is_empty() {
             return Ok(None);
         }
         let bridge = if_exists(self.docker.inspect_network(DOCKER_GATEWAY_BRIDGE, None).await)?;
         let Some(bridge) = bridge else { return Ok(None) };
         let read_defaults = || gateway_bridge::read_default_options(&self.docker);
         let defaults = self.default_bridge_options.get_or_try_init(read_defaults).await?;
-        Ok(gateway_bridge::compare(&bridge.options.unwrap_or_default(), defaults))
+        let lacks_ipv6 = bridge.enable_ipv6 != Some(true)
+            && api_version(&self.docker) >= gateway_bridge::IPV6_API_VERSION
+            && subnets.iter().any(|subnet| subnet.addr().is_ipv6());
+        let condition = gateway_bridge::compare(&bridge.options.unwrap_or_default(), defaults);
+        Ok(condition.or_else(|| lacks_ipv6.then(gateway_bridge::describe_missing_ipv6)))
     }
 
     async fn catch_up(&self) -> anyhow::Result<()> {

@@ -13,6 +13,8 @@ use weft_host::files;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::names::{DOCKER_GATEWAY_BRIDGE, DRIVER_CONDITION_FILE};
 
+use crate::engine::api_version;
+
 /// The options that make a bridge Docker's gateway bridge.
 const OWN_OPTIONS: [(&str, &str); 2] = [
     ("com.docker.network.bridge.name", DOCKER_GATEWAY_BRIDGE),
@@ -20,6 +22,10 @@ const OWN_OPTIONS: [(&str, &str); 2] = [
 ];
 /// A network without an interface, which exists only while the driver reads its options.
 const PROBE_NETWORK: &str = "weft-default-options";
+/// The API version of Docker 27, which chooses IPv6 subnets and translates IPv6 by default.
+pub(crate) const IPV6_API_VERSION: (usize, usize) = (1, 46);
+const REPLACE_HINT: &str = "stop the containers that `docker network inspect docker_gwbridge` lists, run \
+                            `docker network rm docker_gwbridge`, and start them again";
 
 pub(crate) type BridgeOptions = HashMap<String, String>;
 
@@ -27,12 +33,19 @@ pub(crate) fn exists() -> bool {
     nix::net::if_::if_nametoindex(DOCKER_GATEWAY_BRIDGE).is_ok()
 }
 
-pub(crate) async fn create(docker: &Docker) -> Result<(), DockerError> {
+pub(crate) async fn create(docker: &Docker, needs_ipv6: bool) -> Result<(), DockerError> {
     let options = OWN_OPTIONS.map(|(key, value)| (key.to_owned(), value.to_owned()));
     let request = NetworkCreateRequest {
         options: Some(options.into()),
         ..bridge_request(DOCKER_GATEWAY_BRIDGE)
     };
+    if needs_ipv6 && api_version(docker) >= IPV6_API_VERSION {
+        let dual_stack = NetworkCreateRequest { enable_ipv6: Some(true), ..request.clone() };
+        match docker.create_network(dual_stack).await {
+            Ok(_) => return Ok(()),
+            Err(error) => tracing::warn!("cannot give {DOCKER_GATEWAY_BRIDGE} IPv6: {error}"),
+        }
+    }
     docker.create_network(request).await.map(drop)
 }
 
@@ -72,12 +85,14 @@ pub(crate) fn compare(actual: &BridgeOptions, defaults: &BridgeOptions) -> Optio
          published ports and the egress traffic of containers in weft networks",
         options.join(", ")
     );
-    let hint = format!(
-        "stop the containers that `docker network inspect {DOCKER_GATEWAY_BRIDGE}` lists, run `docker \
-         network rm {DOCKER_GATEWAY_BRIDGE}`, and start them again"
-    );
     let health = if is_chosen { Health::Ok } else { Health::Degraded };
-    Some(Condition::new(health, Reason::DockerBridgeDiffers, message, hint))
+    Some(Condition::new(health, Reason::DockerBridgeDiffers, message, REPLACE_HINT))
+}
+
+pub(crate) fn describe_missing_ipv6() -> Condition {
+    let message = "docker_gwbridge has no IPv6, so containers in dual-stack weft networks have no IPv6 egress, \
+                   and their published ports see all IPv6 clients as the host";
+    Condition::new(Health::Ok, Reason::DockerBridgeDiffers, message, REPLACE_HINT)
 }
 
 /// Passes the condition to the agent, or withdraws it.

@@ -68,7 +68,9 @@ impl Driver {
             *last_timeout = Some(Instant::now());
         }
         let Some(docker) = connection.borrow().clone() else { return };
-        let result = timeout(CREATE_BRIDGE_TIMEOUT, gateway_bridge::create(&docker)).await;
+        let needs_ipv6 = self.state().list_routed_subnets().iter().any(|it| it.addr().is_ipv6());
+        let result =
+            timeout(CREATE_BRIDGE_TIMEOUT, gateway_bridge::create(&docker, needs_ipv6)).await;
         if let Err(error) = result.context("timeout").and_then(|result| Ok(result?)) {
             tracing::warn!(
                 "cannot create docker_gwbridge with the daemon's default options: {error:#}"

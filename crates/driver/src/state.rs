@@ -228,6 +228,12 @@ impl State {
         self.network(network_id).is_some_and(|network| network.isolation != Isolation::Internal)
     }
 
+    /// Returns the subnets of the networks that need a gateway.
+    pub(crate) fn list_routed_subnets(&self) -> Vec<IpNet> {
+        let routed = self.networks().filter(|(id, _)| self.needs_gateway(id));
+        routed.flat_map(|(_, network)| network.subnets.clone()).collect()
+    }
+
     /// Returns a container's IPv4 addresses in the networks that need a gateway, the oldest first.
     pub(crate) fn list_routed_addresses(&self, sandbox: &Path) -> Vec<IpAddr> {
         let own = self.endpoints.iter().filter(|it| it.sandbox.as_deref() == Some(sandbox));

@@ -108,6 +108,7 @@ reasons! {
         DataPath [LoggedWhenFound],
         Detour [LoggedWhenFound],
         DockerBridgeDiffers,
+        DockerRuleIneffective,
         DockerUnfiltered,
         EgressGatewayMissing,
         EgressIpBlocked,

@@ -175,6 +175,7 @@ impl Driver {
             uplinks: uplinks.into_iter().map(|(device, _)| device).collect(),
             weft_enabled_forwarding: originals
                 .is_some_and(|sysctls| sysctls.get(IP_FORWARD).is_some_and(|value| value == "0")),
+            ..self.target.intent.as_deref().map(docker::Host::with_networks).unwrap_or_default()
         };
         match self.sync_forward_accepts(&host) {
             Ok(found) => {
@@ -187,6 +188,11 @@ impl Driver {
                     all.extend(forward_chains::docker_conditions(&found.forward));
                 }
                 all.extend(iptables_legacy::conditions(ranges, &host));
+                match forward_chains::check_docker_user_rules(&mut self.sockets.nft, ranges, &host)
+                {
+                    Ok(found) => all.extend(found),
+                    Err(error) => tracing::debug!(%error, "cannot read the rules in DOCKER-USER"),
+                }
                 self.diagnostics.conditions.insert("forward", all);
                 self.diagnostics.firewall = found.default_deny;
             }

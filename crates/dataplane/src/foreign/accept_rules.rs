@@ -9,7 +9,7 @@ use weft_netlink::uapi::{
 use weft_nftables::batch::rule_fingerprint;
 use weft_nftables::expr::Rule;
 use weft_nftables::layout::signals::KUBE_MARK_MASQ;
-use weft_proto::names::BRIDGE;
+use weft_proto::names::{BRIDGE, DOCKER_GATEWAY_BRIDGE};
 
 pub(super) const IPTABLES_CHAIN: &str = "FORWARD";
 /// The chain that accepts a packet unless it is from or to one of Docker's bridges. It exists only on
@@ -77,6 +77,14 @@ pub(super) fn accept_chain_rules(bridges: &BTreeSet<String>) -> Vec<RuleSpec> {
         exemptions.map(|rule| with_verdict(ACCEPT_CHAIN, rule, NFT_RETURN)).collect();
     rules.push(with_verdict(ACCEPT_CHAIN, Rule::default(), NF_ACCEPT));
     rules
+}
+
+/// Returns the rule that lets a container reach a port that its neighbor on `docker_gwbridge` has published.
+/// Without its userland proxy, Docker forwards such a connection, and then drops it for `enable_icc=false`.
+pub(super) fn hairpin_rule() -> RuleSpec {
+    let bridge = exact_name(DOCKER_GATEWAY_BRIDGE);
+    let rule = Rule::default().iif_prefix(&bridge).oif_prefix(&bridge);
+    with_verdict(IPTABLES_CHAIN, rule.xt_ctstate(XT_CONNTRACK_STATE_DNAT), NF_ACCEPT)
 }
 
 /// Returns the [guards](super::docker) for the end of the FORWARD chain.

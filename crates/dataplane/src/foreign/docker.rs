@@ -8,17 +8,19 @@
 
 use std::collections::BTreeSet;
 
+use ipnet::IpNet;
 use weft_nftables::read::{Criterion, End, ParsedRule, Verdict};
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::BRIDGE;
 
 use super::accept_rules::IPTABLES_CHAIN;
 use crate::desired::condition;
+use crate::intent::Intent;
 
 /// The chain in which Docker accepts connections to published ports.
 const PORTS_CHAIN: &str = "DOCKER";
 /// The chain for the administrator's rules, which may name any interface.
-const USER_CHAIN: &str = "DOCKER-USER";
+pub(super) const USER_CHAIN: &str = "DOCKER-USER";
 /// The chain that the hint of `ForwardDrop` creates on a Docker host.
 const HINT_CHAIN: &str = "POD-ACCEPT";
 
@@ -63,6 +65,23 @@ pub(crate) struct Host {
     pub uplinks: Vec<String>,
     /// Whether IPv4 forwarding was off before weft started.
     pub weft_enabled_forwarding: bool,
+    /// Whether the node has a part of a named network, whose containers may use `docker_gwbridge`.
+    pub has_networks: bool,
+    /// The subnets in which the node has containers that use `docker_gwbridge`.
+    pub subnets: Vec<IpNet>,
+}
+
+impl Host {
+    /// Returns the facts about named networks.
+    pub(crate) fn with_networks(intent: &Intent) -> Self {
+        let routed = || intent.isolated.iter().filter(|it| it.is_local && !it.is_internal);
+        let containers = || intent.pods.values().filter(|pod| pod.is_confined);
+        let has_container = |subnet: &IpNet| {
+            containers().flat_map(|pod| &pod.addresses).any(|it| subnet.contains(it))
+        };
+        let subnets = routed().map(|network| network.subnet).filter(has_container).collect();
+        Self { has_networks: routed().next().is_some(), subnets, ..Self::default() }
+    }
 }
 
 /// Docker's bridges in the filter table of one family.

@@ -14,14 +14,16 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use weft_nftables::layout::tables::NFT_TABLE;
+use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::names::BRIDGE;
 
 use super::accept_rules::{
-    ACCEPT_CHAIN, Accepted, IPTABLES_CHAIN, RuleSpec, accept_chain_rules, guard_rules,
+    ACCEPT_CHAIN, Accepted, IPTABLES_CHAIN, RuleSpec, accept_chain_rules, guard_rules, hairpin_rule,
 };
 use super::docker::{self, Bridges, OutputRule};
 use super::pod_access::{PodAccess, Ruleset};
+use super::{docker_user, iptables_legacy};
 use crate::desired::condition;
 use weft_netlink::codec::Writer;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
@@ -57,6 +59,7 @@ impl ForeignChains {
     pub(crate) fn on_host(mut self, host: &docker::Host) -> Self {
         for chain in &mut self.forward {
             chain.docker.restrict_to(host, chain.family == NFPROTO_IPV4);
+            chain.needs_hairpin_rule = host.has_networks && chain.find_docker_user_jump().is_some();
         }
         self
     }
@@ -77,6 +80,8 @@ pub struct Chain {
     docker: Bridges,
     /// The fingerprints of the rules in [`ACCEPT_CHAIN`], if the chain's table has it.
     accept_chain: Option<Vec<String>>,
+    /// Whether Docker uses the chain, and may have containers in weft networks.
+    needs_hairpin_rule: bool,
 }
 
 /// The relevant properties of a rule.
@@ -168,6 +173,7 @@ impl Chain {
             access: base.policy_drop.then(PodAccess::default),
             docker: Bridges::default(),
             accept_chain: None,
+            needs_hairpin_rule: false,
         };
         Some((base.hook, chain))
     }
@@ -341,7 +347,14 @@ impl Chain {
             self.rules.iter().filter(|rule| rule.fingerprint.is_some()).collect();
         let jump = self.find_docker_user_jump();
         let before_jump = &self.rules[..jump.unwrap_or(0)];
+        // That rule must also precede Docker's own rules.
+        let hairpin = (self.needs_hairpin_rule && accepted != Accepted::Nothing).then(hairpin_rule);
+        let after_jump =
+            jump.and_then(|position| self.rules.get(position + 1)?.fingerprint.clone());
+        let is_hairpin_first = hairpin.iter().all(|rule| after_jump == Some(rule.fingerprint()));
+        accepts.splice(..0, hairpin);
         let is_current = ours.len() == accepts.len() + guards.len()
+            && is_hairpin_first
             && before_jump.iter().all(|rule| rule.fingerprint.is_none())
             && self.has_accepts(&accepts)
             && self.ends_with(&guards);
@@ -445,8 +458,31 @@ pub(crate) fn docker_conditions(chains: &[Chain]) -> impl Iterator<Item = Condit
     unguarded.filter_map(|chain| chain.docker.unguarded_condition("iptables"))
 }
 
+/// Returns a condition for each family in which a rule of `DOCKER-USER` misses the traffic of containers.
+pub(crate) fn check_docker_user_rules(
+    socket: &mut NetlinkSocket,
+    ranges: &[IpNet],
+    host: &docker::Host,
+) -> Result<Vec<Condition>, NetlinkError> {
+    let mut found = Vec::new();
+    for family in Family::ALL.into_iter().filter(|_| !host.subnets.is_empty()) {
+        let mut all = docker_user::read_rules(|chain| {
+            let (scope, mut rules) =
+                (Scope::chain(family.af_number(), IPTABLES_TABLE, chain), Vec::new());
+            for_each_rule(socket, scope, |rule| rules.push(rule)).map(|()| rules)
+        })?;
+        if let Some(table) = iptables_legacy::read_table(family, IPTABLES_TABLE) {
+            all.extend(docker_user::read_rules(|chain| {
+                Ok::<_, NetlinkError>(table.chain_rules(chain).collect())
+            })?);
+        }
+        found.extend(docker_user::check(&all, &host.subnets, ranges));
+    }
+    Ok(found)
+}
+
 /// Returns whether a notification concerns a chain on the forward hook, or a rule in iptables'
-/// FORWARD chain, in weft's own chain there, or in Docker's list of bridges. `kind` is
+/// FORWARD chain, in weft's own chain there, in `DOCKER-USER`, or in Docker's list of bridges. `kind` is
 /// the message type without the subsystem.
 pub fn is_relevant_event(kind: u8, payload: &[u8]) -> bool {
     match kind {
@@ -457,6 +493,7 @@ pub fn is_relevant_event(kind: u8, payload: &[u8]) -> bool {
             rule.table() == IPTABLES_TABLE
                 && (chain == IPTABLES_CHAIN
                     || chain == ACCEPT_CHAIN
+                    || chain == docker::USER_CHAIN
                     || docker::lists_bridges(&chain))
         }),
         _ => false,

@@ -5,6 +5,7 @@ pub mod accept_rules;
 pub(crate) mod cni_chains;
 pub(crate) mod conntrack_usage;
 pub(crate) mod docker;
+mod docker_user;
 pub mod forward_chains;
 pub mod iptables_legacy;
 pub(crate) mod observers;

@@ -1,0 +1,114 @@
+//! Finds the rules in `DOCKER-USER` that cannot match what their author meant. Pure.
+//!
+//! The host sees the egress traffic and the published ports of a container in a weft network only with its
+//! address on `docker_gwbridge`. So a rule that names its weft address matches none of that traffic.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+use weft_nftables::read::{Criterion, End, ParsedRule, Verdict};
+use weft_proto::api::{Condition, Health, Reason};
+use weft_proto::names::{BRIDGE, DOCKER_GATEWAY_BRIDGE};
+
+use super::docker::USER_CHAIN;
+
+/// Returns the rules of `DOCKER-USER`, and of the chains to which it jumps. `read_chain` returns one chain's rules.
+pub(super) fn read_rules<E>(
+    mut read_chain: impl FnMut(&str) -> Result<Vec<ParsedRule>, E>,
+) -> Result<Vec<ParsedRule>, E> {
+    let (mut all, mut visited) = (Vec::new(), BTreeSet::new());
+    let mut pending = vec![USER_CHAIN.to_owned()];
+    while let Some(chain) = pending.pop() {
+        if visited.insert(chain.clone()) {
+            let rules = read_chain(&chain)?;
+            pending.extend(rules.iter().filter_map(ParsedRule::jump_target).map(str::to_owned));
+            all.extend(rules);
+        }
+    }
+    Ok(all)
+}
+
+/// Returns true if the rule names containers in `subnets`, and is not limited to the traffic between them.
+fn misses_external_traffic(rule: &ParsedRule, subnets: &[IpNet], ranges: &[IpNet]) -> bool {
+    // A rule for a whole pod CIDR, or for more, is not about one of Docker's networks.
+    let names_containers = |net: IpNet| {
+        ranges.iter().any(|range| range.contains(&net) && *range != net)
+            && subnets.iter().any(|subnet| subnet.contains(&net) || net.contains(subnet))
+    };
+    let requires_container = |end: End| {
+        rule.required().any(
+            |it| matches!(it, Criterion::Address(at, net) if *at == end && names_containers(*net)),
+        )
+    };
+    let is_internal = requires_container(End::Source) && requires_container(End::Destination)
+        || rule.interfaces().any(|interface| interface.name.starts_with(BRIDGE));
+    rule.verdict.is_some() && !is_internal && rule.networks().any(names_containers)
+}
+
+/// Returns a condition for the first such rule. It is a note if none of them was meant to block traffic.
+/// `subnets` are those of this host's containers that use `docker_gwbridge`.
+pub(super) fn check(
+    rules: &[ParsedRule],
+    subnets: &[IpNet],
+    ranges: &[IpNet],
+) -> Option<Condition> {
+    let missing = || rules.iter().filter(|rule| misses_external_traffic(rule, subnets, ranges));
+    let is_blocking =
+        |rule: &&ParsedRule| matches!(rule.verdict, Some(Verdict::Drop | Verdict::Reject));
+    let (rule, health, effect) = match missing().find(is_blocking) {
+        Some(rule) => (rule, Health::Degraded, "does not block"),
+        None => (missing().next()?, Health::Ok, "does not apply to"),
+    };
+    let message = format!(
+        "a rule in or below {USER_CHAIN} {effect} egress traffic or published ports, because the host sees those \
+         with the containers' addresses on {DOCKER_GATEWAY_BRIDGE}: chain {}: {rule}",
+        rule.chain
+    );
+    let hint = format!(
+        "replace the weft address with `-i {DOCKER_GATEWAY_BRIDGE}` for the egress traffic of all weft networks, or \
+         with `-m conntrack --ctorigdstport PORT` for a published port. To cut one network off, create it with \
+         `--internal`. If the rule is meant for traffic between containers, add `-o {BRIDGE}+` to it"
+    );
+    Some(Condition::new(health, Reason::DockerRuleIneffective, message, hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_nftables::read::{InterfaceName, Match};
+
+    use super::*;
+
+    fn check_rule(
+        source: &str,
+        destination: &str,
+        interface: &str,
+        verdict: Verdict,
+    ) -> Option<Health> {
+        let net = |text: &str| text.parse::<IpNet>().unwrap();
+        let criteria = [
+            Criterion::Address(End::Source, net(source)),
+            Criterion::Address(End::Destination, net(destination)),
+            Criterion::Interface(
+                End::Destination,
+                InterfaceName { name: interface.into(), is_prefix: true },
+            ),
+        ];
+        let matches = criteria.map(|criterion| Match { criterion, negated: false }).into();
+        let rule = ParsedRule { matches, verdict: Some(verdict), ..ParsedRule::default() };
+        check(&[rule], &[net("10.47.1.0/24")], &[net("10.32.0.0/12")]).map(|it| it.health)
+    }
+
+    #[test]
+    fn only_a_rule_for_the_external_traffic_of_containers_is_reported() {
+        let lan = "192.168.0.0/16";
+        for source in ["10.47.1.0/24", "10.47.1.5/32", "10.47.0.0/16"] {
+            assert_eq!(check_rule(source, lan, "", Verdict::Reject), Some(Health::Degraded));
+        }
+        assert_eq!(check_rule(lan, "10.47.1.5/32", "", Verdict::Return), Some(Health::Ok));
+        for source in ["10.47.2.0/24", "10.32.0.0/12", "10.0.0.0/8"] {
+            assert_eq!(check_rule(source, lan, "", Verdict::Drop), None);
+        }
+        assert_eq!(check_rule("10.47.1.5/32", "10.47.1.6/32", "", Verdict::Drop), None);
+        assert_eq!(check_rule("0.0.0.0/0", "10.47.1.6/32", "weft", Verdict::Drop), None);
+    }
+}
