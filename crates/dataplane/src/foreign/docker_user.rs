@@ -1,4 +1,4 @@
-//! Finds the rules in `DOCKER-USER` that cannot match what their author meant. Pure.
+//! Finds the rules in `DOCKER-USER` that cannot match what their author meant. This module does no I/O.
 //!
 //! The host sees the egress traffic and the published ports of a container in a weft network only with its
 //! address on `docker_gwbridge`. So a rule that names its weft address matches none of that traffic.
@@ -29,8 +29,10 @@ pub(super) fn read_rules<E>(
 }
 
 /// Returns true if the rule names containers in `subnets`, and is not limited to the traffic between them.
+/// Such a rule was probably meant for their egress traffic or published ports too. `ranges` are the pod
+/// CIDRs.
 fn misses_external_traffic(rule: &ParsedRule, subnets: &[IpNet], ranges: &[IpNet]) -> bool {
-    // A rule for a whole pod CIDR, or for more, is not about one of Docker's networks.
+    // A rule for a whole pod CIDR, or for a wider one, is not about one of Docker's networks.
     let names_containers = |net: IpNet| {
         ranges.iter().any(|range| range.contains(&net) && *range != net)
             && subnets.iter().any(|subnet| subnet.contains(&net) || net.contains(subnet))
@@ -45,8 +47,9 @@ fn misses_external_traffic(rule: &ParsedRule, subnets: &[IpNet], ranges: &[IpNet
     rule.verdict.is_some() && !is_internal && rule.networks().any(names_containers)
 }
 
-/// Returns a condition for the first such rule. It is a note if none of them was meant to block traffic.
-/// `subnets` are those of this host's containers that use `docker_gwbridge`.
+/// Returns a condition that names one ineffective rule, preferably one that drops or rejects. If there is
+/// none of that kind, the condition is only a note. `subnets` are the weft subnets of this host's containers
+/// that use `docker_gwbridge`, and `ranges` are the pod CIDRs.
 pub(super) fn check(
     rules: &[ParsedRule],
     subnets: &[IpNet],

@@ -17,7 +17,8 @@ use weft_resolver::{InterfaceKind, Namespace, list_interfaces};
 
 use super::{host, legacy};
 
-/// Leaves metric 0 to the default routes that Docker or the container add.
+/// The metric of weft's default route. A default route that Docker or the container adds with metric 0 takes
+/// precedence.
 const DEFAULT_ROUTE_METRIC: u32 = 100;
 
 /// An interface of a container.
@@ -36,7 +37,7 @@ impl Interface {
     }
 }
 
-/// What a container's namespace has.
+/// The interfaces and default routes that were found in a container's namespace.
 #[derive(Default)]
 pub(super) struct Observed {
     /// The interface in the oldest weft network that is not internal.
@@ -45,7 +46,7 @@ pub(super) struct Observed {
     pub second: Option<Interface>,
     /// `docker_gwbridge`, if the container has an interface on it.
     pub bridge: Option<Link>,
-    /// The index of the interface of weft's default route.
+    /// The index of the interface that weft's default route uses, if that route exists.
     pub own_default_route: Option<u32>,
     /// True if a default route uses the second interface.
     pub has_dockers_route: bool,
@@ -106,8 +107,9 @@ impl Container {
         Ok(observed)
     }
 
-    /// Routes all other destinations through the first interface. The gateway's MAC distinguishes those packets
-    /// from the ones that the container routes through a neighbor, such as a VPN client.
+    /// Adds a default route through the first interface, and a neighbor entry that maps its gateway to `mac`.
+    /// The host recognizes egress traffic by that destination MAC. Packets that the container routes through
+    /// another container, such as a VPN gateway, have a different MAC, and so do not reach the bridge.
     pub(super) fn set_gateway(&mut self, first: &Interface, mac: Mac, mtu: u32) -> Result<()> {
         self.run(&route::set_neighbor(first.link.index, first.gateway(), mac), &[])?;
         let mut request = RouteSpec::new(IpNet::default())

@@ -19,7 +19,8 @@ use weft_proto::names::{DOCKER_GATEWAY_BRIDGE, DRIVER_RT_PROTOCOL, GATEWAY_FILTE
 
 use super::container::Interface;
 
-/// Starts the alias of a port on `docker_gwbridge`. The second address and the gateway follow.
+/// The prefix of the interface alias that records a translation on a container's port of `docker_gwbridge`.
+/// The second address and the gateway follow, as in `weft-gateway 172.18.0.3/16 10.47.2.1`.
 const RECORD_PREFIX: &str = "weft-gateway ";
 const FILTER_INFO: u32 = GATEWAY_FILTER_PRIORITY << 16 | ETH_P_ALL.to_be() as u32;
 
@@ -32,7 +33,7 @@ pub(super) fn read_link(index: Option<u32>) -> Result<Link> {
     open()?.query(&request, Link::parse)?.pop().context("an interface has disappeared")
 }
 
-/// Returns the second address and the gateway of a port whose container is translated.
+/// Returns the second address and the gateway from a port's alias, or `None` if the port has no translation.
 pub(super) fn read_record(port: &Link) -> Option<(IpNet, IpAddr)> {
     let (second, gateway) = port.alias.strip_prefix(RECORD_PREFIX)?.split_once(' ')?;
     second.parse().ok().zip(gateway.parse().ok())
@@ -59,7 +60,8 @@ pub(super) fn plan(first: &Interface, second: &Interface, bridge: &Link) -> Resu
     })
 }
 
-/// Attaches or replaces the programs. A container that still uses its second address is affected only by the last step.
+/// Attaches or replaces the tc programs. `arriving` comes last, because it diverts the packets for the second
+/// address. If an earlier step fails, the container can keep using that address.
 pub(super) fn attach(translation: &Translation, second: IpNet, gateway: IpAddr) -> Result<()> {
     let Translation { veth, port, .. } = *translation;
     let programs = translation.load().context("cannot load the eBPF programs")?;
@@ -77,26 +79,30 @@ pub(super) fn attach(translation: &Translation, second: IpNet, gateway: IpAddr) 
     ] {
         ignore_errnos(socket.run(&request), &[EEXIST]).context("cannot add the tc filters")?;
     }
-    // The container must lose its second address now, so a failure is left to the next reconciliation.
+    // `arriving` is active, so the caller must go on to hide the second address even if the routes fail. The
+    // next reconciliation retries them.
     drop(sync_routes());
     Ok(())
 }
 
-/// Removes the filter that remains after Docker has deleted the port.
+/// Removes the filter from the weft veth after Docker has deleted the port, and with it the other two
+/// filters.
 pub(super) fn detach(first: &Interface) -> Result<()> {
     let request = route::filter_request(first.peer.index, CLSACT_INGRESS, FILTER_INFO, None);
     Ok(ignore_errnos(open()?.run(&request), &[ENOENT, EINVAL])?)
 }
 
-/// Makes the gateways of the translated containers local addresses, and the sources of the host's connections to
-/// their second addresses. Removes the routes that no container needs anymore.
+/// Reconciles two routes for each translated container: a `local` route that makes its gateway an address of
+/// the host, and a route to its second address with the gateway as the preferred source. Removes the routes
+/// that no container needs anymore.
 pub(crate) fn sync_routes() -> Result<()> {
     static EXCLUSIVE: Mutex<()> = Mutex::new(());
     let _exclusive = lock(&EXCLUSIVE);
     let Ok(bridge) = nix::net::if_::if_nametoindex(DOCKER_GATEWAY_BRIDGE) else { return Ok(()) };
     let mut socket = open()?;
     let ports = socket.query(&route::dump_links().attr(IFLA_MASTER, bridge), Link::parse)?;
-    // A route is its source and its destination. The local ones have no source, and so come first.
+    // Each route is a pair of its preferred source and its destination. The `local` routes have no source, so
+    // they sort first, and are added before the routes that need them as a source.
     let records = ports.iter().filter_map(read_record);
     let pairs = records.flat_map(|(to, gateway)| [(None, gateway), (Some(gateway), to.addr())]);
     let desired = BTreeSet::from_iter(pairs);

@@ -1,4 +1,5 @@
-//! Supports the running containers that weft 0.3.0 has changed. It can go when upgrades from 0.3.0 are no longer supported.
+//! Supports the containers that were started under weft 0.3.0 and are still running. Remove this module when
+//! upgrades from 0.3.0 are no longer supported.
 //!
 //! That version put an nftables table into every container. Where it hid the second address, it also added routing
 //! rules, a routing table, and a `local` route in place of the address.
@@ -23,7 +24,8 @@ use super::container::{Container, Interface, list_addresses};
 const ROUTING_TABLE: u32 = 6784;
 const ROUTING_RULE_PRIORITIES: [u32; 3] = [0, 0, 1];
 const DNAT_CHAIN: &str = "prerouting-dnat";
-/// The number of rules in that chain, if the second address is visible and the chain has not been repaired.
+/// The number of rules that 0.3.0 put into `DNAT_CHAIN` if it left the second address visible.
+/// `repair_visible` adds one more.
 const VISIBLE_DNAT_RULES: usize = 2;
 
 fn gateway_route() -> RouteSpec {
@@ -53,7 +55,7 @@ pub(super) fn is_hidden(container: &mut Container) -> Result<bool> {
     Ok(rules.iter().any(|rule| rule.is_own && rule.table == ROUTING_TABLE))
 }
 
-/// Returns the address of the `local` route on this interface.
+/// Returns the second address that 0.3.0 has hidden, which it replaced with a `local` route on `link`.
 pub(super) fn find_hidden_address(
     container: &mut Container,
     link: u32,
@@ -87,8 +89,9 @@ pub(super) fn hide_address(
         .context("cannot hide the address")
 }
 
-/// Limits the DNAT from a visible second address to the connections that would otherwise be refused. The container's
-/// own firewall and routing rules may expect the second address, as those of VPN clients do.
+/// Exempts TCP connections from 0.3.0's DNAT to the first address, if a socket accepts them at the visible
+/// second address. The container's own firewall and routing rules may expect the second address, as those of
+/// VPN clients do.
 pub(super) fn repair_visible(container: &Container) -> Result<()> {
     let mut socket = open_netfilter(container)?;
     if count_dnat_rules(&mut socket)? != VISIBLE_DNAT_RULES {

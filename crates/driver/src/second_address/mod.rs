@@ -1,7 +1,9 @@
 //! Translates the address that Docker gives a container on `docker_gwbridge`, so that the container sees one address.
 //!
-//! The translation happens on the host, and works without the driver. The container gets only a default route
-//! and a neighbor entry for its gateway. See `docs/design/docker.md`.
+//! A container's *first* address is the one in its weft network, and its *second* address is the one on
+//! `docker_gwbridge`. The driver *hides* the second address by deleting it from the container, which gets a
+//! default route and a neighbor entry instead. tc programs on the host translate between the two addresses,
+//! and keep working while the driver is down. See `docs/design/docker.md`.
 
 mod container;
 pub(crate) mod host;
@@ -24,7 +26,8 @@ use self::container::Container;
 /// How often a starting container is checked for its default route, before Docker 28.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// If that check is this late, the container's process may be using its second address.
+/// If this much time passes between two checks, the container's process may have started to use its second
+/// address, which then stays visible.
 const MAX_START_DELAY: Duration = Duration::from_millis(200);
 
 /// Why a container's namespace is reconciled.
@@ -34,19 +37,21 @@ pub(crate) enum Trigger {
     Joining,
     /// The container's networks may have changed.
     Changed,
-    /// dockerd has exited. A live restore finds a container's interfaces by their addresses.
+    /// dockerd has exited. The second address must be put back, because a live restore finds a container's
+    /// interfaces by their addresses.
     EngineExited,
 }
 
 /// What this run of the driver knows about a namespace.
 #[derive(Default)]
 struct Known {
-    /// True if an interface on `docker_gwbridge` would be new, so that no process can depend on its address.
+    /// True if the namespace recently had no interface on `docker_gwbridge`. An interface that is there now
+    /// is then new, so no process can depend on its address yet.
     may_translate: bool,
     attached: Option<Translation>,
 }
 
-/// Reconciles each namespace in one thread at a time.
+/// The state of each container's namespace, with a lock that keeps two threads from reconciling it at once.
 #[derive(Default)]
 pub(crate) struct SecondAddresses(Mutex<BTreeMap<PathBuf, Arc<Mutex<Known>>>>);
 
@@ -79,7 +84,8 @@ fn log_failure(netns: &Path, result: Result<()>) {
     }
 }
 
-/// Translates the second address as soon as Docker has configured the namespace, while it prepares the process.
+/// Polls the namespace until Docker has added a default route, and then translates the second address. This
+/// races with Docker, which is preparing to start the container's process.
 fn follow_start(path: &Path, known: &Mutex<Known>, own: &[IpAddr]) -> Result<()> {
     let started = Instant::now();
     let mut last_check = started;
@@ -140,7 +146,8 @@ fn apply(
         host::attach(&translation, second.address, first.gateway())?;
         known.attached = Some(translation);
     }
-    // A default route that the container has deleted stays deleted.
+    // Add weft's default route only in place of Docker's, or to move it to another interface. If the
+    // container has deleted its default route, as a VPN client may, the route must not come back.
     if observed.has_dockers_route || has_moved {
         container.set_gateway(first, bridge.mac, second.link.mtu)?;
         legacy::remove(container)?;
