@@ -88,12 +88,12 @@ impl Kube {
     /// in random order, and the cluster ID that the annotations name. Stops paging once it has
     /// enough.
     pub async fn discover_contacts(&self) -> Result<(Vec<String>, Option<ClusterId>), KubeError> {
-        const LIST: ApiPermission = ApiPermission::cluster("list", "nodes");
         let nodes: Api<Node> = Api::all(self.client());
         let mut params = ListParams::default().limit(PAGE_SIZE);
         let (mut found, mut cluster) = (Vec::new(), None);
         loop {
-            let page = self.request(LIST, nodes.list_metadata(&params)).await?;
+            let page =
+                self.request(ApiPermission::LIST_NODES, nodes.list_metadata(&params)).await?;
             let (contacts, cluster_id) =
                 from_annotations(page.items.iter().map(|node| &node.metadata), self.node_name());
             found.extend(contacts);

@@ -7,8 +7,6 @@ use serde::Deserialize;
 
 use super::{ApiPermission, Kube, KubeError};
 
-const LIST: ApiPermission = ApiPermission::cluster("list", "pods");
-
 /// A host-network pod that is running or about to start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostPod {
@@ -78,7 +76,7 @@ impl Kube {
             self.client().request::<ObjectList<Pod>>(request).await
         };
         Ok(self
-            .try_request_optional(LIST, found)
+            .try_request_optional(ApiPermission::LIST_PODS, found)
             .await?
             .items
             .into_iter()

@@ -15,12 +15,11 @@ type InternalIpsByName = BTreeMap<String, Vec<IpAddr>>;
 impl Kube {
     /// Returns the InternalIPs of all Nodes by name.
     pub async fn list_internal_ips(&self) -> Result<InternalIpsByName, KubeError> {
-        const LIST: ApiPermission = ApiPermission::cluster("list", "nodes");
         let nodes: Api<Node> = Api::all(self.client());
         let mut params = ListParams::default().limit(PAGE_SIZE);
         let mut found = BTreeMap::new();
         loop {
-            let page = self.request(LIST, nodes.list(&params)).await?;
+            let page = self.request(ApiPermission::LIST_NODES, nodes.list(&params)).await?;
             for node in &page.items {
                 found.insert(node.metadata.name.clone().unwrap_or_default(), node.internal_ips());
             }

@@ -255,8 +255,6 @@ impl Pod {
     }
 }
 
-const LIST: ApiPermission = ApiPermission::cluster("list", "pods");
-
 impl Kube {
     /// Returns whether the kubelet reports the agent's pod on `node` as ready. Returns `None` if
     /// the agent does not run in a pod, or the request fails.
@@ -269,7 +267,7 @@ impl Kube {
             let request = pods.list(&which).map_err(kube::Error::BuildRequest)?;
             self.client().request::<ObjectList<Pod>>(request).await
         };
-        let found = self.request_optional(LIST, found).await?.items;
+        let found = self.request_optional(ApiPermission::LIST_PODS, found).await?.items;
         (!found.is_empty()).then(|| found.iter().any(Pod::is_ready))
     }
 

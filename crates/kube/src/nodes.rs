@@ -263,9 +263,8 @@ impl Kube {
         let mut params = ListParams::default().limit(PAGE_SIZE);
         let mut all = Vec::new();
         loop {
-            let page = self
-                .request(ApiPermission::cluster("list", "nodes"), nodes.list_metadata(&params))
-                .await?;
+            let page =
+                self.request(ApiPermission::LIST_NODES, nodes.list_metadata(&params)).await?;
             all.extend(page.items.into_iter().filter_map(|node| take(node.metadata)));
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => params = params.continue_token(&token),

@@ -14,6 +14,9 @@ pub struct ApiPermission {
 }
 
 impl ApiPermission {
+    pub(crate) const LIST_NODES: Self = Self::cluster("list", "nodes");
+    pub(crate) const LIST_PODS: Self = Self::cluster("list", "pods");
+
     /// Creates a cluster-wide permission in the core API group.
     pub const fn cluster(verb: &'static str, resource: &'static str) -> Self {
         Self { verb, group: "", resource, namespaced: false }

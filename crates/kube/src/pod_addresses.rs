@@ -15,7 +15,6 @@ pub const POD_IPS_ANNOTATION: &str = "weft.io/podIPs";
 /// The label in which the StatefulSet controller repeats a pod's name.
 const STATEFUL_SET_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const GET: ApiPermission = ApiPermission::cluster("get", "pods");
-const LIST: ApiPermission = ApiPermission::cluster("list", "pods");
 const PAGE_SIZE: u32 = 200;
 
 /// The fields of a Pod that concern its addresses.
@@ -106,7 +105,7 @@ impl Kube {
         let (path, mut pods) = (pods_path(namespace), Vec::new());
         let mut params = ListParams::default().limit(PAGE_SIZE);
         loop {
-            let page = self.list_page::<Value>(LIST, &path, &params).await?;
+            let page = self.list_page::<Value>(ApiPermission::LIST_PODS, &path, &params).await?;
             pods.extend(page.items.iter().map(PodAddresses::from_json));
             if page.continue_token.is_empty() {
                 return Ok(pods);

@@ -12,7 +12,6 @@ use super::{ApiPermission, Kube, KubeError};
 
 const GET_CONFIG_MAP: ApiPermission = ApiPermission::cluster("get", "configmaps");
 const GET_NODE: ApiPermission = ApiPermission::cluster("get", "nodes");
-const LIST_PODS: ApiPermission = ApiPermission::cluster("list", "pods");
 /// Namespaces and names of the ConfigMaps in the manifests of flannel and Canal.
 const FLANNEL_CONFIG_MAPS: [(&str, &str); 3] = [
     ("kube-flannel", "kube-flannel-cfg"),
@@ -96,7 +95,7 @@ impl Kube {
             let request = Request::new("/api/v1/namespaces/kube-system/pods").list(&params);
             self.client().request::<Value>(request.map_err(kube::Error::BuildRequest)?).await
         };
-        let pods = optional(self.try_request_optional(LIST_PODS, list).await)?;
+        let pods = optional(self.try_request_optional(ApiPermission::LIST_PODS, list).await)?;
         Ok(parse_controller_manager(&pods.unwrap_or_default()))
     }
 

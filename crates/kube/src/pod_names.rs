@@ -8,14 +8,13 @@ use serde_json::Value;
 
 use super::{ApiPermission, Kube, KubeError};
 
-const LIST_PODS: ApiPermission = ApiPermission::cluster("list", "pods");
-
 impl Kube {
     /// Maps the pod network addresses on `node` to the `namespace/name` of their pods.
     pub async fn pod_names(&self, node: &str) -> Result<BTreeMap<IpAddr, String>, KubeError> {
         // The API server's watch cache has an index by node; etcd has none.
         let params = ListParams::default().fields(&format!("spec.nodeName={node}")).match_any();
-        let pods = self.list_page::<Value>(LIST_PODS, "/api/v1/pods", &params).await?.items;
+        let pods =
+            self.list_page::<Value>(ApiPermission::LIST_PODS, "/api/v1/pods", &params).await?.items;
         let mut names = BTreeMap::new();
         for pod in &pods {
             let (metadata, status) = (&pod["metadata"], &pod["status"]);

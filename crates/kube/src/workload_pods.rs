@@ -7,7 +7,6 @@ use serde_json::Value;
 
 use super::{ApiPermission, Kube};
 
-const LIST: ApiPermission = ApiPermission::cluster("list", "pods");
 const PAGE_SIZE: u32 = 200;
 const MAX_PAGES: u32 = 50;
 /// A CronJob appends the scheduled time to the names of its Jobs, in minutes or seconds since 1970.
@@ -95,7 +94,7 @@ impl Kube {
         let mut params = ListParams::default().limit(PAGE_SIZE);
         let (mut ready, mut unready) = (Vec::new(), Vec::new());
         for _ in 0..MAX_PAGES {
-            let page = self.list_page::<Pod>(LIST, &path, &params).await;
+            let page = self.list_page::<Pod>(ApiPermission::LIST_PODS, &path, &params).await;
             let page = page.map_err(|why| format!("cannot list pods: {why}"))?;
             for Pod { metadata, status } in page.items {
                 if !["Succeeded", "Failed"].contains(&status.phase.as_str())

@@ -13,8 +13,6 @@ use super::slice::Slice;
 use crate::objects::{Object, ZONE_LABEL};
 use crate::{ApiPermission, Kube, KubeError};
 
-const LIST_NODES: ApiPermission = ApiPermission::cluster("list", "nodes");
-
 /// The kind of address by which a client reaches a Service's endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -163,7 +161,10 @@ impl Kube {
     /// Returns a node's zone, or an empty string.
     async fn find_zone(&self, node: &str) -> Result<String, KubeError> {
         let params = ListParams::default().fields(&format!("metadata.name={node}"));
-        let mut nodes = self.list_page::<Object>(LIST_NODES, "/api/v1/nodes", &params).await?.items;
+        let mut nodes = self
+            .list_page::<Object>(ApiPermission::LIST_NODES, "/api/v1/nodes", &params)
+            .await?
+            .items;
         Ok(nodes
             .pop()
             .and_then(|mut node| node.metadata.labels.remove(ZONE_LABEL))
