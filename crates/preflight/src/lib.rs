@@ -59,16 +59,18 @@ pub fn run(mut inputs: Inputs) -> anyhow::Result<Report> {
         report.add(Check::Settings, Verdict::Warning, warning);
     }
     report.conclude(Check::Settings, "valid");
-    runtime.block_on(pod_cidr::discover(&mut inputs));
+    let uses_default_cidr = runtime.block_on(pod_cidr::discover(&mut inputs));
     if let Err(condition) = uplink::apply(&mut inputs.config) {
         report.add_condition(Check::Uplink, &condition);
     }
     let inputs = &inputs;
     kernel::check(&inputs.config, &mut report);
     let survey = host::check(inputs, &mut report);
-    runtime.block_on(pod_cidr::check(inputs, &mut report));
+    let other_network = weft_takeover::find_other_network(&inputs.config);
+    let found = other_network.as_ref().ok().and_then(Option::as_ref);
+    runtime.block_on(pod_cidr::check(inputs, uses_default_cidr, found, &mut report));
     ranges::check(inputs, &mut report);
-    other_cni::check(&inputs.config, &mut report);
+    other_cni::check(&inputs.config, other_network, &mut report);
     check_policies(inputs, &mut report);
     let udp_ports = ports::check(inputs, survey.as_ref(), &mut report);
     reachability::check(inputs, &udp_ports, survey.as_ref(), &mut report);

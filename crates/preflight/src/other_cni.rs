@@ -10,13 +10,11 @@ use weft_takeover::OtherNetwork;
 
 use crate::report::{Check, Report, Verdict};
 
-/// Returns true if the settings ask for a migration, and this node has something to migrate.
-pub(crate) fn is_migration(config: &Config) -> bool {
-    config.takeover != Takeover::Off
-        && weft_takeover::find_other_network(config).is_ok_and(|found| found.is_some())
-}
-
-pub(crate) fn check(config: &Config, report: &mut Report) {
+pub(crate) fn check(
+    config: &Config,
+    other_network: anyhow::Result<Option<OtherNetwork>>,
+    report: &mut Report,
+) {
     for dir in cni::conf_dirs(config) {
         if let Some(error) = read_dir(dir).err().filter(|error| error.kind() != ErrorKind::NotFound)
         {
@@ -24,7 +22,7 @@ pub(crate) fn check(config: &Config, report: &mut Report) {
             return report.add(Check::Cni, Verdict::Unknown, message);
         }
     }
-    match weft_takeover::find_other_network(config) {
+    match other_network {
         Err(error) => report.add(Check::Cni, Verdict::Unknown, format!("{error:#}")),
         Ok(Some(network)) if config.takeover == Takeover::Off => add_conflict(&network, report),
         Ok(Some(network)) => check_migration(config, &network, report),

@@ -11,32 +11,34 @@ use weft_takeover::OtherNetwork;
 use crate::Inputs;
 use crate::report::{Check, Report, Verdict};
 
-pub(crate) async fn discover(inputs: &mut Inputs) {
+/// Adopts the cluster's pod CIDR if none is set. Returns true if it has found none, so the default applies.
+pub(crate) async fn discover(inputs: &mut Inputs) -> bool {
     let Inputs { config, cluster_cidrs, .. } = inputs;
-    if needs_discovery(config) {
-        adopt_without_api_server(config, cluster_cidrs).await;
-    }
-}
-
-fn needs_discovery(config: &Config) -> bool {
     // Weave Net has the same default as weft.
     let uses_weave_net = config.takeover != Takeover::Off && weft_takeover::uses_weave_net(config);
-    is_automatic(config) && config.range_origin().is_none() && !uses_weave_net
+    if !is_automatic(config) || config.range_origin().is_some() || uses_weave_net {
+        return false;
+    }
+    adopt_without_api_server(config, cluster_cidrs).await;
+    config.range_origin().is_none()
 }
 
-pub(crate) async fn check(inputs: &Inputs, report: &mut Report) {
+pub(crate) async fn check(
+    inputs: &Inputs,
+    uses_default_cidr: bool,
+    other_network: Option<&OtherNetwork>,
+    report: &mut Report,
+) {
     let config = &inputs.config;
     if has_raft_log(&config.state_dir) {
         return check_member(inputs, report);
     }
-    if needs_discovery(config)
-        && let Some(conflict) = default_conflict(&inputs.node_pod_cidrs)
-    {
+    if uses_default_cidr && let Some(conflict) = default_conflict(&inputs.node_pod_cidrs) {
         return report.add_condition(Check::PodCidr, &conflict);
     }
     // A migration checks for overlaps itself, because it must ignore the previous CNI plugin.
-    if !crate::other_cni::is_migration(config) {
-        check_host(config, report);
+    if config.takeover == Takeover::Off || other_network.is_none() {
+        check_host(config, other_network, report);
     }
     if let Some(conflict) = weft_controller::bootstrap_conflict(config, &inputs.service_cidrs).await
     {
@@ -55,11 +57,11 @@ pub(crate) async fn check(inputs: &Inputs, report: &mut Report) {
 }
 
 /// Checks for overlaps with the host's routes, addresses and connections.
-fn check_host(config: &Config, report: &mut Report) {
+fn check_host(config: &Config, other_network: Option<&OtherNetwork>, report: &mut Report) {
     let result = check_overlaps_with_predecessor(config, None);
     let Err(error) = result.and_then(|()| check_connections(config)) else { return };
     let message = format!("{error:#}");
-    let Ok(Some(OtherNetwork { plugin, .. })) = weft_takeover::find_other_network(config) else {
+    let Some(OtherNetwork { plugin, .. }) = other_network else {
         return report.add(Check::PodCidr, Verdict::Failed, message);
     };
     let fix = format!(
