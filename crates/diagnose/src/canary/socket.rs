@@ -18,7 +18,7 @@ use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
 use weft_netlink::conntrack::{self, Entry, Tuple};
 use weft_netlink::packet_socket::PacketSocket;
-use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_proto::names::PROBE_PORT;
 
 use super::loss::{Response, Translation};
@@ -177,9 +177,7 @@ impl CanarySocket {
     }
 
     fn read_entry(&self, probe: Probe, port: u16) -> Option<Entry> {
-        let request =
-            Tuple::new(probe.protocol_number(), SocketAddr::new(probe.from, port), probe.to);
-        conntrack::get(&mut lock(&self.state).netfilter, request).ok()?
+        read_entry(&mut lock(&self.state).netfilter, probe, port).ok()?
     }
 
     async fn wait_for_sink(&self, probe: Probe, port: u16) {
@@ -222,8 +220,7 @@ impl State {
         // A pod would not accept a reply from another address either.
         let Pending { probe, sent_at, waiter } =
             self.pending.get_mut(&packet.token).filter(|it| it.probe.to == packet.from)?;
-        let request = Tuple::new(probe.protocol_number(), packet.to, packet.from);
-        let is_valid = !probe.needs_snat || has_snat(&mut self.netfilter, request);
+        let is_valid = !probe.needs_snat || has_snat(&mut self.netfilter, *probe, packet.to.port());
         if let Some(waiter) = waiter.take_if(|_| is_valid) {
             let error = match probe.method {
                 Method::Query(expected) => find_dns_error(frame, expected),
@@ -243,10 +240,20 @@ fn find_dns_error(frame: &[u8], expected: IpAddr) -> Option<ResponseCode> {
     Answer::parse(message).iter().all(|it| !it.addresses.contains(&expected)).then_some(code)
 }
 
+/// Returns the conntrack entry of a probe from this source port.
+fn read_entry(
+    netfilter: &mut NetlinkSocket,
+    probe: Probe,
+    port: u16,
+) -> Result<Option<Entry>, NetlinkError> {
+    let source = SocketAddr::new(probe.from, port);
+    conntrack::get(netfilter, Tuple::new(probe.protocol_number(), source, probe.to))
+}
+
 /// Returns true unless conntrack shows that the flow has kept its source address.
-fn has_snat(netfilter: &mut NetlinkSocket, request: Tuple) -> bool {
-    let Ok(entry) = conntrack::get(netfilter, request) else { return true };
+fn has_snat(netfilter: &mut NetlinkSocket, probe: Probe, port: u16) -> bool {
+    let Ok(entry) = read_entry(netfilter, probe, port) else { return true };
     entry.is_some_and(|it| {
-        it.original == request && it.reply.destination.ip() != request.source.ip()
+        it.original.source.ip() == probe.from && it.reply.destination.ip() != probe.from
     })
 }
