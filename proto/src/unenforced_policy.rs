@@ -56,11 +56,6 @@ impl Kind {
         Self { name, group: "crd.antrea.io", version: "v1beta1", resource }
     }
 
-    /// Returns true for the predecessors of ClusterNetworkPolicy, which belong to no CNI plugin.
-    pub fn is_standard(&self) -> bool {
-        self.group == STANDARD_GROUP
-    }
-
     /// Returns `RESOURCE.GROUP`, as kubectl takes it.
     pub fn qualified_resource(&self) -> String {
         format!("{}.{}", self.resource, self.group)

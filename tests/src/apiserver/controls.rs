@@ -13,7 +13,7 @@ const MAX_LOGGED_REQUESTS: usize = 100_000;
 /// A fault that replaces or delays the normal response to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// Responds with 403, as if an RBAC rule were missing.
+    /// Responds with 403, as if an RBAC rule were missing. Only this effect applies to the resource `/apis`.
     Deny,
     /// Responds normally after a delay.
     Delay(Duration),
@@ -78,6 +78,13 @@ impl Rules {
         let rule = self.rules.iter_mut().find(is_match)?;
         rule.remaining = rule.remaining.map(|remaining| remaining - 1);
         Some(rule.effect)
+    }
+
+    /// Returns true if a rule denies the list of API groups.
+    pub(super) fn denies_discovery(&self) -> bool {
+        self.rules
+            .iter()
+            .any(|rule| rule.resource == "/apis" && matches!(rule.effect, Effect::Deny))
     }
 }
 

@@ -163,6 +163,9 @@ async fn handle_request(
     }
     let target = match route {
         Some(Route::Objects(target)) => target,
+        Some(Route::Groups) if lock(&shared.rules).denies_discovery() => {
+            return error_response(&ApiError::forbidden("get", "/apis", None, ""));
+        }
         other => return discovery(&lock(&shared.catalog), other),
     };
     let found = lock(&shared.catalog).find(&target.group, &target.version, &target.plural);

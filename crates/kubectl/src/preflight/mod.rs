@@ -22,9 +22,9 @@ use weft_commands::{EX_USAGE, MAX_PREFLIGHT_NODES, Output, PreflightArgs, Ticker
 use crate::agents::{AgentPod, Agents, parse_rows};
 use crate::arguments::Invocation;
 use crate::kubectl::{Kubectl, read_output, spawn};
-use cluster::NEWER_FLAGS;
+use cluster::{Cluster, NEWER_FLAGS};
 use jobs::{Jobs, PodTemplate};
-use summary::Summary;
+use summary::{Obstacle, Summary};
 
 const DEFAULT_NAMESPACE: &str = "kube-system";
 const NODE_ROW: &str = r#"{.metadata.name}|{.status.addresses[?(@.type=="InternalIP")].address}"#;
@@ -74,8 +74,8 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
     let nodes = list_nodes(kubectl, invocation.node.as_deref())?;
     let mut arguments = invocation.arguments.clone();
     arguments.extend(cluster::cidr_flags(kubectl, args, image.is_some()));
-    let resources = cluster::list_resources(kubectl);
-    arguments.extend(cluster::policy_flags(kubectl, &resources));
+    let cluster = Cluster::discover(kubectl)?;
+    arguments.extend(cluster.policy_flags());
     if !args.brief {
         arguments.push("--brief".to_owned());
     }
@@ -111,10 +111,11 @@ pub(crate) fn run(invocation: &Invocation, args: &PreflightArgs) -> Result<u8> {
     }
     drop(progress);
     // Once weft is installed, Cilium's leftovers must not fail the check of a new setting.
-    let obstacles = match image {
-        Some(_) => cilium::find_obstacles(kubectl, &resources),
+    let mut obstacles = match image {
+        Some(_) => cilium::find_obstacles(&cluster),
         None => Vec::new(),
     };
+    obstacles.extend(cluster.discovery_error.map(Obstacle::Unknown));
     let summary = Summary { nodes: &nodes, results: &results, obstacles: &obstacles };
     crate::print(&match args.output.output {
         Output::Json => summary.to_json(),

@@ -1,14 +1,20 @@
 //! Merges the results of all nodes into one output and one exit code.
 
-use super::cilium::Obstacle;
 use super::{EXIT_FAILED, EXIT_UNKNOWN, Node, NodeResult};
+
+/// A result that concerns the whole cluster.
+pub(super) enum Obstacle {
+    /// Names objects that would stop working.
+    Found(String),
+    /// Says why a check could not run.
+    Unknown(String),
+}
 
 /// The results of all checks.
 pub(super) struct Summary<'a> {
     pub(super) nodes: &'a [Node],
     /// The result of each of the nodes.
     pub(super) results: &'a [NodeResult],
-    /// The results that concern the whole cluster.
     pub(super) obstacles: &'a [Obstacle],
 }
 
@@ -70,8 +76,8 @@ impl Summary<'_> {
 /// Returns an obstacle's exit code and message.
 fn classify(obstacle: &Obstacle) -> (u8, &str) {
     match obstacle {
-        Ok(message) => (EXIT_FAILED, message),
-        Err(why) => (EXIT_UNKNOWN, why),
+        Obstacle::Found(message) => (EXIT_FAILED, message),
+        Obstacle::Unknown(why) => (EXIT_UNKNOWN, why),
     }
 }
 

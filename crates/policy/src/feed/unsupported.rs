@@ -22,46 +22,58 @@ const MAX_NAMES: u16 = 3;
 /// Checks forever for policies that weft does not enforce: soon after startup, and then
 /// rarely. While any are reported, it checks often, so that the health condition clears promptly.
 pub(super) async fn run(api: ObservedClient, shared: Arc<Shared>) {
-    let mut failures = 0;
+    let (mut failures, mut found) = (0, Vec::new());
     sleep(timing::write_delay(api.agent_count(), rand::random())).await;
     loop {
-        let delay = match discover(&api).await {
-            Ok(found) => {
-                failures = 0;
-                let raised = condition(&found, MAX_NAMES.into());
-                let delay = match raised {
-                    Some(_) => timing::poll_interval(api.agent_count()),
-                    None => timing::slow_poll_interval(api.agent_count(), 0),
-                };
-                shared.state().unsupported = raised;
-                timing::jitter(delay, rand::random())
-            }
-            Err(why) => {
-                failures += 1;
-                tracing::debug!(?why, "cannot check for unsupported policy kinds");
-                timing::backoff(failures, rand::random())
-            }
+        let result = update(&api, &mut found).await;
+        shared.state().unsupported = condition(&found, MAX_NAMES.into());
+        let delay = if let Err(why) = result {
+            failures += 1;
+            tracing::debug!(?why, "cannot check for unsupported policy kinds");
+            timing::backoff(failures, rand::random())
+        } else {
+            failures = 0;
+            let delay = match found.is_empty() {
+                true => timing::slow_poll_interval(api.agent_count(), 0),
+                false => timing::poll_interval(api.agent_count()),
+            };
+            timing::jitter(delay, rand::random())
         };
         sleep(delay).await;
     }
 }
 
-async fn discover(api: &ObservedClient) -> Result<Vec<Policy>, Failure> {
-    let groups: Value = fetch(api, "apigroups", "/apis", None).await?;
-    let mut found = Vec::new();
-    for kind in KINDS.iter().filter(|kind| is_version_served(&groups, kind)) {
-        match list_names(api, kind).await {
-            Ok(names) => found.extend(names.map(|name| Policy { kind, name: Some(name) })),
-            // The ClusterRole may be that of an older version. Only another plugin's CRDs then
-            // suggest that such policies exist.
-            Err(Failure::Forbidden(_)) if !kind.is_standard() => {
-                found.push(Policy { kind, name: None });
+/// Updates the policies in `found`. A kind that cannot be listed gets an entry without a name, but
+/// keeps its known policies after a temporary failure. Returns such a failure.
+async fn update(api: &ObservedClient, found: &mut Vec<Policy>) -> Result<(), Failure> {
+    let groups: Option<Value> = match fetch(api, "apigroups", "/apis", None).await {
+        // Discovery only saves the requests for the kinds that are not served.
+        Err(Failure::Forbidden(_)) => None,
+        response => Some(response?),
+    };
+    let mut result = Ok(());
+    for kind in &KINDS {
+        let names = match &groups {
+            Some(groups) if !is_version_served(groups, kind) => Err(Failure::Absent),
+            _ => list_names(api, kind).await,
+        };
+        let names = match names {
+            Ok(names) => names.map(Some).collect(),
+            Err(Failure::Absent) => Vec::new(),
+            // The ClusterRole may be that of an older version.
+            Err(Failure::Forbidden(_)) => vec![None],
+            Err(failure) => {
+                result = Err(failure);
+                if found.iter().any(|policy| policy.kind == kind) {
+                    continue;
+                }
+                vec![None]
             }
-            Err(Failure::Absent | Failure::Forbidden(_)) => {}
-            Err(other) => return Err(other),
-        }
+        };
+        found.retain(|policy| policy.kind != kind);
+        found.extend(names.into_iter().map(|name| Policy { kind, name }));
     }
-    Ok(found)
+    result
 }
 
 /// Returns true if the discovery document `groups` has the kind's API group and version.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::ensure;
 use serde_json::Value;
+use weft_proto::unenforced_policy::KINDS;
 use weft_tests::Result;
 use weft_tests::kubernetes::kubectl::{list, text};
 use weft_tests::manifest::documents;
@@ -42,6 +43,23 @@ fn permissions(objects: &[Value]) -> BTreeSet<String> {
         }
     }
     found
+}
+
+#[test]
+fn the_agent_may_list_every_kind_of_policy_that_it_reports() -> Result {
+    let objects = documents("deploy/daemonset.yaml")?;
+    for kind in &KINDS {
+        let has = |rule, field, word: &str| list(rule, field).iter().any(|it| it == word);
+        let is_granted = objects.iter().flat_map(|object| list(object, "/rules")).any(|rule| {
+            has(rule, "/apiGroups", kind.group)
+                && has(rule, "/resources", kind.resource)
+                && has(rule, "/verbs", "list")
+        });
+        ensure!(is_granted, "the ClusterRole lacks {}", kind.qualified_resource());
+        // The next test checks that the chart grants these only with network policy.
+        ensure!(POLICY.contains(&format!("list {}", kind.resource).as_str()), "{kind:?}");
+    }
+    Ok(())
 }
 
 #[test]

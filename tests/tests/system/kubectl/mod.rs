@@ -28,7 +28,7 @@ case "$*" in
 "get nodes "*) cat nodes ;;
 "get pod -n shop "*" db") printf n3 ;;
 "get pod -n "*" --ignore-not-found "*) ;;
-"api-resources -o name") cat api-resources; exit 1 ;;
+"api-resources -o name") cat api-resources; cat api-errors >&2; exit 1 ;;
 "get ciliumnetworkpolicies.cilium.io "*"!=acknowledged "*) echo shop/db ;;
 "get globalnetworkpolicies.crd.projectcalico.org "*) echo /deny-all ;;
 "get services "*) echo None 10.96.0.10 10.96.0.11 ;;
@@ -59,6 +59,9 @@ impl MockCluster {
         stub_scripts::install(&cluster.0, "kubectl", KUBECTL)?;
         cluster.set("daemonsets", "net|weft|uid|\n")?;
         cluster.set("pods", PODS)?;
+        cluster.set("api-resources", "nodes\n")?;
+        cluster
+            .set("api-errors", "error: metrics.k8s.io/v1beta1: stale GroupVersion discovery\n")?;
         Ok(cluster)
     }
 
@@ -307,6 +310,23 @@ fn preflight_sends_a_values_file_to_each_agent_on_stdin() -> Result {
     ensure!(!calls.contains("secret") && !calls.contains("/host/only"), "{calls}");
     cluster.set("values.yaml", "MTU=1400")?;
     cluster.expect_rejection(&["preflight", "--values", &path], "is not a values file")
+}
+
+#[test]
+fn preflight_says_when_it_cannot_discover_the_kinds_of_policy() -> Result {
+    let cluster = MockCluster::new()?;
+    cluster.set("nodes", "n2|192.0.2.2\n")?;
+    cluster.set("agent", "echo OK")?;
+    let (code, text) = cluster.weft(&["preflight"])?;
+    ensure!(code == Some(0), "an unrelated API is down: {text}");
+    for (resources, error) in [("", "Forbidden"), ("nodes\n", "cilium.io/v2: stale GroupVersion")] {
+        cluster.set("api-resources", resources)?;
+        cluster.set("api-errors", error)?;
+        let (code, text) = cluster.weft(&["preflight"])?;
+        ensure!(code == Some(2) && text.contains("UNKNOWN  cannot check for policies"), "{text}");
+        ensure!(text.contains(error), "{text}");
+    }
+    Ok(())
 }
 
 #[test]

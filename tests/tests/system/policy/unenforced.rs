@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use serde_json::json;
 use weft_proto::api::{Health, Reason};
-use weft_tests::apiserver::Verb;
+use weft_tests::apiserver::{Effect, Verb};
 use weft_tests::conditions::{wait_condition, wait_healthy, wait_no_condition};
 use weft_tests::{Cluster, Result};
 
@@ -58,6 +58,18 @@ fn a_node_is_degraded_until_each_policy_is_deleted_or_acknowledged() -> Result {
     }
     wait_no_condition(node, &Reason::PolicyUnsupported)?;
     wait_healthy([node])
+}
+
+#[test]
+fn neither_forbidden_discovery_nor_a_failing_kind_hides_the_other_policies() -> Result {
+    let mut cluster = cluster_with_policies()?;
+    let failing = "ciliumnetworkpolicies.cilium.io";
+    cluster.api()?.deny(Verb::Get, "/apis");
+    cluster.api()?.inject(Some(Verb::List), failing, Effect::Fail(500, None), None);
+    cluster.node_mut(1).start()?;
+    let reported = wait_condition(cluster.node(1), &Reason::PolicyUnsupported)?;
+    ensure!(reported.message.contains("old-5") && reported.hint.contains(failing), "{reported:?}");
+    Ok(())
 }
 
 /// Only the image was upgraded, so the ClusterRole lacks the permission.

@@ -299,14 +299,12 @@ fn unsupported_policy_kinds_are_reported() -> Result {
         lab.api.deny(Verb::List, kind);
     }
     lab.cluster.node_mut(1).restart()?;
-    let was_denied = |kind| lab.api.counts().of(Verb::List, kind).rejected > 0;
-    wait_until("the list requests to be rejected", CONDITION_TIMEOUT, || {
-        Ok(kinds.iter().all(|kind| was_denied(kind)))
-    })?;
+    let note = wait_condition(lab.cluster.node(1), &Reason::PolicyUnsupported)?;
+    assert!(kinds.iter().all(|kind| note.hint.contains(kind)), "{note:?}");
     let mut reported = lab.cluster.node(1).status()?.conditions;
     reported.retain(|c| {
         c.reason.as_str().starts_with("Policy") || c.reason.as_str().ends_with("Denied")
     });
-    assert!(reported.is_empty(), "{reported:?}");
+    assert!(reported.len() == 1 && note.health == Health::Ok, "{reported:?}");
     Ok(())
 }
