@@ -94,7 +94,7 @@ impl Problem {
                 "correct the EgressIP or its pool: `kubectl get egressips.weft.io,addresspools.weft.io -o yaml`"
             }
             Reason::ClientIpHidden => {
-                "nothing, unless the pod needs its clients' addresses; then give it a route to them through weft's interface"
+                "nothing, unless the pod needs its clients' addresses; then give its second interface no address in their subnet, and keep its default route on weft's interface"
             }
             Reason::EndpointsExcluded => {
                 "fix that node, or run an endpoint on a node that may announce the address; `agent explain EndpointsExcluded` has the details"
@@ -126,6 +126,12 @@ impl Problem {
     /// Returns a problem that does not degrade the node.
     pub(crate) fn note(reason: Reason, message: &str) -> Self {
         Self { is_note: true, ..Self::new(reason, message) }
+    }
+
+    /// Replaces the usual hint of the problem's reason.
+    pub(crate) fn with_hint(mut self, hint: String) -> Self {
+        self.condition.hint = hint;
+        self
     }
 
     /// Returns the condition for the node's status.

@@ -5,6 +5,7 @@ mod pod_interfaces;
 mod reply_probe;
 mod routing;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -19,13 +20,14 @@ use weft_proto::names::{FIRST_BALANCER_TABLE, RT_PROTOCOL, is_host_ifname};
 use self::firewall::Firewall;
 use self::pod_interfaces::PodInterfaces;
 use crate::plan::egress::Attachment;
-use crate::plan::host::{DefaultRoute, HostView, ProbeTargets};
+use crate::plan::host::{DefaultRoute, HostView, OutsideLink, ProbeTargets, probe_address};
 use crate::plan::routing::RoutingPlan;
 
 pub(crate) struct Host {
     socket: NetlinkSocket,
     events: Events,
     default_routes: Vec<DefaultRoute>,
+    outside_links: BTreeMap<Family, OutsideLink>,
     firewall: Firewall,
     pods: PodInterfaces,
     /// `None` until the first plan is set. The previous run's routing rules are left as they are.
@@ -43,6 +45,7 @@ impl Host {
         pods.refresh(&mut socket, Instant::now());
         Ok(Self {
             default_routes: read_default_routes(&mut socket)?,
+            outside_links: BTreeMap::new(),
             socket,
             events,
             firewall: Firewall::open()?,
@@ -55,6 +58,7 @@ impl Host {
     pub(crate) fn view(&self) -> HostView {
         HostView {
             default_routes: self.default_routes.clone(),
+            outside_links: self.outside_links.clone(),
             strict_families: self.firewall.strict_families.clone(),
             marked_families: self.firewall.marked_families.clone(),
             snat_clients: self.pods.snat_clients(),
@@ -90,6 +94,11 @@ impl Host {
         if has_changed || self.error.is_some() {
             self.error = self.reconcile().err();
         }
+        let sources = self.routing.iter().flat_map(|plan| &plan.egress_sources);
+        let links = sources.filter_map(|source| {
+            Some((Family::of(*source), find_outside_link(&mut self.socket, *source)?))
+        });
+        self.outside_links = links.collect();
     }
 
     fn reconcile(&mut self) -> Result<(), NetlinkError> {
@@ -118,6 +127,13 @@ fn is_relevant(kind: u16, payload: &[u8], owners: &[IpAddr]) -> bool {
 /// Removes the load balancer's routing rules and routes.
 pub(crate) fn remove_routing() -> Result<(), NetlinkError> {
     routing::sync(&mut NetlinkSocket::open(NETLINK_ROUTE)?, &RoutingPlan::default())
+}
+
+fn find_outside_link(socket: &mut NetlinkSocket, source: IpAddr) -> Option<OutsideLink> {
+    let lookup = route::get_route(probe_address(Family::of(source)), Some(source), None, 0);
+    let index = socket.query(&lookup, Route::parse).ok()?.pop()?.link?;
+    let link = socket.query(&route::get_link(index), Link::parse).ok()?.pop()?;
+    Some(OutsideLink { index, name: link.name })
 }
 
 fn read_default_routes(socket: &mut NetlinkSocket) -> Result<Vec<DefaultRoute>, NetlinkError> {

@@ -11,6 +11,7 @@ use weft_proto::api::Reason;
 
 use super::Context;
 use super::addresses::VirtualIps;
+use super::host::OutsideLink;
 use super::mark_route::{MarkRoute, NextHop};
 use super::return_path::{Uplink, remote_owner, select_uplink};
 use crate::cluster::ClusterView;
@@ -83,6 +84,11 @@ pub(crate) fn plan_egress(
         let errors = plan.add_policy(context, all, policy);
         problems.extend(errors.iter().map(|why| policy.problem(why)));
         problems.extend(policy.find_missing_gateway(context, all));
+        let has_pods = plan.classes.values().any(|class| *class == policy.class);
+        let is_owner =
+            |address: &IpAddr| context.history.owner(*address) == Some(&context.cluster.me);
+        let mut sent = policy.default_route_addresses().filter(|it| has_pods || is_owner(it));
+        problems.extend(sent.find_map(|address| policy.find_diversion(context, all, address)));
     }
     plan
 }
@@ -245,12 +251,39 @@ impl Policy<'_> {
         self.spec.addresses.iter().any(|address| Family::of(*address) == family)
     }
 
+    /// Returns the addresses that are used for any destination. Explicit destinations may have routes of their own.
+    fn default_route_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.spec.addresses.iter().copied().filter(|_| self.spec.destination_cidrs.is_empty())
+    }
+
+    /// Returns a problem if a route overrides the default route for the packets from an address on a LAN,
+    /// as that of a full-tunnel VPN does.
+    fn find_diversion(
+        &self,
+        context: Context<'_>,
+        all: &VirtualIps<'_>,
+        address: IpAddr,
+    ) -> Option<Problem> {
+        let (family, me) = (Family::of(address), &context.cluster.me);
+        let interface = context.lan.interface(address, all.get(&address)?.pool)?;
+        let OutsideLink { index, name } = context.host.outside_links.get(&family)?;
+        let default = context.host.main_default_route(family);
+        if *index == interface.index || default.is_some_and(|route| route.links.contains(index)) {
+            return None;
+        }
+        let why = format!(
+            "{address} belongs on {}, but node {me} routes its pods' outside traffic through {name}",
+            interface.name
+        );
+        Some(self.problem(&why).with_hint(format!(
+            "route only specific subnets through {name}, for example with WireGuard's AllowedIPs. Or \
+             keep the selected pods off {me}, and exclude {me} with the AddressPool's `nodeSelectors`"
+        )))
+    }
+
     /// Returns a problem if this node would send from an address through another interface than its own.
     fn find_missing_gateway(&self, context: Context<'_>, all: &VirtualIps<'_>) -> Option<Problem> {
-        // Explicit destinations may have routes of their own.
-        let mut addresses =
-            self.spec.addresses.iter().filter(|_| self.spec.destination_cidrs.is_empty());
-        addresses.find_map(|&address| {
+        self.default_route_addresses().find_map(|address| {
             let ip = all.get(&address)?;
             let Uplink::MissingGateway(interface) = select_uplink(context, address, ip.pool) else {
                 return None;

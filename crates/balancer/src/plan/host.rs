@@ -22,12 +22,21 @@ pub(crate) fn probe_address(family: Family) -> IpAddr {
 pub(crate) struct HostView {
     /// The default routes of other software in all tables, with the one in use first.
     pub default_routes: Vec<DefaultRoute>,
+    /// The interface through which routes and routing rules send pods' packets to an arbitrary outside
+    /// address. Only families with an egress IP have one.
+    pub outside_links: BTreeMap<Family, OutsideLink>,
     /// The families whose reverse path the host's firewall checks without regard to the packet mark.
     pub strict_families: BTreeSet<Family>,
     /// The families whose reverse path it checks with the mark.
     pub marked_families: BTreeSet<Family>,
     /// For each pod address, the clients to which the pod would reply through another interface.
     pub snat_clients: BTreeMap<IpAddr, BTreeSet<IpNet>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct OutsideLink {
+    pub index: u32,
+    pub name: String,
 }
 
 /// The local endpoints, of which the agent probes those with a second interface.

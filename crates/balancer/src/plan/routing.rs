@@ -16,6 +16,9 @@ pub(crate) struct RoutingPlan {
     pub routes: Vec<MarkRoute>,
     /// The mark that leads the packets from a virtual IP to a gateway on the address's own interface.
     pub gateway_marks: BTreeMap<IpAddr, u32>,
+    /// This node's overlay addresses in the families that have an egress IP. They stand for its pods in
+    /// route lookups.
+    pub egress_sources: Vec<IpAddr>,
 }
 
 impl RoutingPlan {
@@ -23,7 +26,11 @@ impl RoutingPlan {
         let forwarded = all.iter().filter(|(_, ip)| ip.is_forwarded());
         let families =
             BTreeSet::from_iter(forwarded.clone().map(|(address, _)| Family::of(*address)));
-        let mut plan = Self::default();
+        let has_egress_ip =
+            |own: &IpAddr| egress.rules.iter().any(|rule| rule.address.is_ipv6() == own.is_ipv6());
+        let overlay = context.cluster.own_overlay().iter().copied();
+        let mut plan =
+            Self { egress_sources: overlay.filter(has_egress_ip).collect(), ..Self::default() };
         // The first routing rule makes every route lookup of the node slower, until it reboots.
         let checked = families.intersection(&context.host.marked_families);
         plan.routes.extend(checked.copied().map(MarkRoute::reverse_path));

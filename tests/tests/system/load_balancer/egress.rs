@@ -9,7 +9,7 @@ use weft_lab::netns::Netns;
 use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_tests::apiserver::objects;
-use weft_tests::conditions::{wait_condition, wait_healthy};
+use weft_tests::conditions::{wait_condition, wait_healthy, wait_no_condition};
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
 use weft_tests::services::held::HeldConnections;
 use weft_tests::{Pod, Result, WAIT_TIMEOUT, wait_until};
@@ -70,6 +70,23 @@ pub(crate) fn wait_source_at(client: &Netns, servers: [SocketAddr; 2], expected:
         })?;
     }
     Ok(())
+}
+
+#[test]
+fn a_full_tunnel_vpn_is_reported_until_it_routes_only_its_own_subnets() -> Result {
+    let lab = Lab::start(&[])?;
+    let _server = configure(&lab, EGRESS_IP)?;
+    let (node, host) = (lab.node(2), lab.node(2).netns());
+    // These are the rules of wg-quick.
+    host.ip("link add vpn up type veth peer name vpn-peer\nlink set vpn-peer up\n\
+             route add default dev vpn table 51820\nrule add not fwmark 51820 table 51820\n\
+             rule add table main suppress_prefixlength 0\n")?;
+    let blocked = wait_condition(node, &Reason::EgressIpBlocked)?;
+    ensure!(blocked.message.ends_with("outside traffic through vpn"), "{blocked:?}");
+    ensure!(blocked.hint.contains("only specific subnets through vpn"), "{blocked:?}");
+    host.ip("route del default table 51820\nroute add 10.8.0.0/24 dev vpn table 51820\n")?;
+    wait_no_condition(node, &Reason::EgressIpBlocked)?;
+    wait_source(&lab.pods[1].netns(), EGRESS_IP)
 }
 
 /// antrea#5117
