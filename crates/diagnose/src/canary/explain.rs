@@ -341,7 +341,14 @@ impl Explainer<'_> {
             events.iter().filter_map(|it| interface(it).as_ref()).any(|it| it.starts_with(BRIDGE))
         };
         let rule = if is_canary_client(self.probe.from) {
-            return format!("let the traffic of {} pass that chain", self.probe.to.ip());
+            // After DNAT, only the conntrack entry has the virtual IP.
+            let address = self.probe.to.ip();
+            let ip = if address.is_ipv6() { "ip6" } else { "ip" };
+            return format!(
+                "let the traffic of {address} pass that chain, for example with the rules \
+                 '{ip} saddr {address} accept', '{ip} daddr {address} accept' and \
+                 'ct original {ip} daddr {address} accept' at its top"
+            );
         } else if has_interface(|event| &event.iif) {
             format!("iifname \"{BRIDGE}*\" accept")
         } else if has_interface(|event| &event.oif) {

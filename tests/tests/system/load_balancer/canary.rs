@@ -1,6 +1,7 @@
 //! The canary's probes through a LoadBalancer IP or an egress IP.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
+use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_proto::api::canary::{CheckState, PodPath};
 use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
@@ -8,8 +9,9 @@ use weft_tests::{Result, wait_until};
 
 use super::egress::{self, EGRESS_IP};
 use super::environment::add_rule;
-use super::lab::Lab;
+use super::lab::{Lab, VIP};
 use crate::canary::testbed::canary_status;
+use crate::service_proxy::lab::request;
 
 /// Two peers, two families and two protocols.
 pub(crate) const CHECK_COUNT: usize = 8;
@@ -67,6 +69,28 @@ fn a_rule_on_either_node_is_named_and_no_probe_reaches_the_lan() -> Result {
     lab.set_forwarding("web", "Proxy")?;
     wait_verified(&lab, 0)?;
     wait_healthy(lab.cluster.nodes())
+}
+
+#[test]
+fn the_rules_in_the_hint_restore_the_connections() -> Result {
+    let lab = Lab::start(&[])?;
+    lab.create_service_for("b")?;
+    lab.wait_direct_to(VIP, &[2])?;
+    lab.move_to(VIP, 1)?;
+    wait_verified(&lab, CHECK_COUNT)?;
+    // In the forward hook, the packets to the next node no longer have the virtual IP as their destination.
+    let node = lab.node(1);
+    let rule =
+        "oifname weft-vx ip saddr != 10.32.0.0/12 drop; ct original ip daddr 172.31.117.200 drop";
+    add_rule(&node.netns(), "forward priority 0", rule)?;
+    let hint = wait_condition(node, &Reason::PodPathFailing)?.hint;
+    let to = VIP.at(Family::V4)?;
+    ensure!(request(&lab.outside(), to).is_err(), "the rule has no effect");
+    for rule in hint.split('\'').filter(|part| part.ends_with(" accept")) {
+        node.exec(&["nft", &format!("insert rule inet environment forward {rule}")])?;
+    }
+    request(&lab.outside(), to).context(hint)?;
+    wait_verified(&lab, CHECK_COUNT)
 }
 
 #[test]
