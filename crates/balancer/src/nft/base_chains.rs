@@ -1,8 +1,8 @@
 //! The base chains, and the choice of the chains that a table needs.
 //!
 //! ```text
-//! relayed ─► conntrack ─► prerouting ─► DNAT ─► routing ─► the host's FORWARD ─► SNAT ─► leaving
-//! (alias as the source)   (choose a node)       (the node as the destination)    (restore it)
+//! before-conntrack ─► conntrack ─► prerouting ─► DNAT ─► routing ─► the host's FORWARD ─► SNAT ─► leaving
+//! (alias as the source)            (choose a node)       (the node as the destination)            (restore it)
 //! ```
 //!
 //! Every packet of the node pays for each filter chain here. So these exist only while an address needs
@@ -37,6 +37,7 @@ impl RuleBuilder<'_> {
         if !self.inputs.aliases.is_empty() {
             snat.splice(..0, self.snat_rules());
             chains.extend(self.filter_chains(&egress));
+            chains.extend(self.after_mangle_chain());
             chains.extend(self.nat_chains());
             chains.extend(self.established_chains());
             chains.extend(self.request_chains(prefix_lens));
@@ -62,7 +63,7 @@ impl RuleBuilder<'_> {
         ]
     }
 
-    fn filter_chains(&self, egress: &EgressRules<'_>) -> [ChainSpec; 7] {
+    fn filter_chains(&self, egress: &EgressRules<'_>) -> [ChainSpec; 8] {
         let maybe = |address| self.may_be_forwarded(rule(), address);
         let from_tunnel = || {
             self.is_in(
@@ -76,6 +77,8 @@ impl RuleBuilder<'_> {
             maybe(Address::Destination).iif_prefix(BRIDGE).jump("request-arrives"),
             from_tunnel().goto("reply-arrives"),
         ];
+        let before_conntrack =
+            [from_tunnel().goto("alias-reply")].into_iter().chain(self.hide_syn_rule());
         let aliased = self.may_be_alias(rule(), Address::Source).iif_prefix(VXLAN);
         let inbound = [
             maybe(Address::Destination).jump("request"),
@@ -110,6 +113,7 @@ impl RuleBuilder<'_> {
         let marks = [INDIRECT_CLIENT_MARK].into_iter().chain(self.forwarded_mark());
         [
             ChainSpec::at(Stage::BalancerRelayed, relayed),
+            ChainSpec::at(Stage::BalancerBeforeConntrack, before_conntrack),
             ChainSpec::at(Stage::BalancerInbound, inbound),
             ChainSpec::at(Stage::BalancerRouting, routing),
             ChainSpec::at(Stage::BalancerOutput, output),
@@ -122,6 +126,17 @@ impl RuleBuilder<'_> {
     /// Returns the mark of the packets from the tunnel, if the host's reverse path check needs one.
     pub(super) fn forwarded_mark(&self) -> Option<u32> {
         self.inputs.checks_marks.then_some(FORWARDED_MARK)
+    }
+
+    /// Returns the chain that sets that mark again if the host has erased it, as `CONNMARK --restore-mark`
+    /// does. A mark of the host's own stays.
+    fn after_mangle_chain(&self) -> Option<ChainSpec> {
+        let mark = self.forwarded_mark()?;
+        let rules = [Address::Destination, Address::Source].map(|address| {
+            let unmarked = self.may_be_forwarded(rule(), address).has_mark(0).iif_prefix(VXLAN);
+            self.is_in(self.load(unmarked, address), ADDRESSES).set_mark(mark)
+        });
+        Some(ChainSpec::at(Stage::BalancerAfterMangle, rules))
     }
 
     /// Drops a pod's replies to the agent's probes, so that they neither leave the node nor count as denials.
@@ -207,6 +222,19 @@ mod tests {
                 assert!(!lookups.contains(&(set.clone(), true)), "{set}");
             }
         }
+    }
+
+    #[test]
+    fn the_design_page_lists_every_chain() {
+        let page = include_str!("../../../../docs/design/load-balancer.md");
+        let (_, section) = page.split_once("\n## Chains\n").unwrap();
+        let first_cells =
+            section.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
+        let documented = first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
+        // IPv6 has all chains of IPv4, and those for quoted fragments.
+        let chains = build(Family::V6, &all_features("2001:db8::1".parse().unwrap()));
+        let names = chains.iter().map(|chain| chain.name().replace("00000001", "CLASS"));
+        assert_eq!(BTreeSet::from_iter(documented.map(str::to_owned)), BTreeSet::from_iter(names));
     }
 
     #[test]

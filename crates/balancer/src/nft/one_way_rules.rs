@@ -7,7 +7,6 @@
 use weft_netlink::uapi::IPPROTO_TCP;
 use weft_nftables::chain::ChainSpec;
 use weft_nftables::expr::Rule;
-use weft_nftables::layout::Stage;
 use weft_nftables::layout::signals::HIDDEN_SYN_PRIORITY;
 use weft_proto::names::{BRIDGE, POD_GROUP};
 
@@ -15,12 +14,18 @@ use super::builder::{Address, DPORT_OFFSET, RuleBuilder, accept, rule};
 use super::sets::{FRONTENDS, ONE_WAY, STAYS_LOCAL, SYMMETRIC};
 
 impl RuleBuilder<'_> {
+    /// Returns the rule for the last chain before conntrack.
+    pub(super) fn hide_syn_rule(&self) -> Option<Rule> {
+        let syn = self.load(rule().syn().l4proto(IPPROTO_TCP), Address::Destination);
+        let from_outside = self.is_in(syn, ONE_WAY).not_iif_prefix(BRIDGE);
+        let is_needed = !self.inputs.one_way.is_empty();
+        is_needed.then(|| from_outside.goto("one-way-syn"))
+    }
+
     pub(super) fn one_way_chains(&self) -> Vec<ChainSpec> {
         if self.inputs.one_way.is_empty() {
             return Vec::new();
         }
-        let syn = self.load(rule().syn().l4proto(IPPROTO_TCP), Address::Destination);
-        let from_outside = self.is_in(syn, ONE_WAY).not_iif_prefix(BRIDGE);
         let rules = [
             accept(rule().iif_group(POD_GROUP)),
             accept(self.is_frontend_in(rule(), SYMMETRIC)),
@@ -29,11 +34,7 @@ impl RuleBuilder<'_> {
             hide_syn(self.choose_node_by_port(rule().tcp_not_syn(), DPORT_OFFSET)),
         ];
         let request = [rule().jump("choose"), accept(self.is_for_me()), hide_syn(rule())];
-        vec![
-            ChainSpec::at(Stage::BalancerOneWay, [from_outside.goto("one-way-syn")]),
-            ChainSpec::new("one-way-syn", rules),
-            ChainSpec::new("one-way-request", request),
-        ]
+        vec![ChainSpec::new("one-way-syn", rules), ChainSpec::new("one-way-request", request)]
     }
 
     /// Returns the rule that must be the first one after conntrack.

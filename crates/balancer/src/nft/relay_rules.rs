@@ -18,16 +18,17 @@ use super::sets::*;
 impl RuleBuilder<'_> {
     pub(super) fn relay_chains(&self) -> Vec<ChainSpec> {
         let mut chains = Vec::from(self.arrival_chains());
+        chains.push(self.alias_reply_chain());
         chains.extend(self.routing_chains());
         chains.extend(self.restoring_chains());
         chains.extend(self.local_error_chains());
         chains
     }
 
-    /// Returns the chains around conntrack for the packets that arrive through the tunnel.
+    /// Returns the chains that mark the packets that arrive through the tunnel.
     fn arrival_chains(&self) -> [ChainSpec; 4] {
         let mut set_mark = vec![accept(rule().has_mark(RELAY_MARK).set_mark(INDIRECT_CLIENT_MARK))];
-        set_mark.push(accept(self.mark_forwarded(rule())));
+        set_mark.push(accept(self.forwarded_mark().into_iter().fold(rule(), Rule::set_mark)));
         let from_tunnel = self.load(rule().iif_prefix(VXLAN), Address::Destination);
         let mut request = vec![self.is_in(from_tunnel, ADDRESSES).goto("set-mark")];
         request.extend(self.canary_source_rule());
@@ -41,14 +42,7 @@ impl RuleBuilder<'_> {
         reply.extend(
             [rule().has_mark(RELAY_MARK), is_owned].map(|it| it.notrack().goto("set-mark")),
         );
-        if !self.inputs.egress.is_empty() {
-            // These connections end on this node, so no SNAT would remove the alias.
-            let from_egress_ip = self.is_in(self.load(rule(), Address::Source), EGRESS_IPS);
-            reply.push(from_egress_ip.destination_local().goto("set-mark"));
-            let api_vips = self.inputs.api_vips.iter();
-            reply.extend(api_vips.map(|it| rule().destination((*it).into()).goto("set-mark")));
-        }
-        reply.push(self.mark_forwarded(self.replace_source(rule(), ALIASES)));
+        reply.push(rule().goto("set-mark"));
         // The data plane relays a reply to another node's pod.
         let to_pod = [accept(rule().routed_via(VXLAN)), rule().routed_via(BRIDGE).goto("set-mark")];
         [
@@ -59,8 +53,18 @@ impl RuleBuilder<'_> {
         ]
     }
 
-    fn mark_forwarded(&self, rule: Rule) -> Rule {
-        self.forwarded_mark().into_iter().fold(rule, Rule::set_mark)
+    /// Returns the chain that gives a reply from the tunnel its alias, if this node relays the connection.
+    fn alias_reply_chain(&self) -> ChainSpec {
+        let mut exempt = vec![rule().untracked(), self.is_forwarded(rule(), Address::Destination)];
+        exempt.extend(self.pod_cidrs().map(|cidr| rule().destination(cidr).routed_via(BRIDGE)));
+        if !self.inputs.egress.is_empty() {
+            // These connections end on this node, so no SNAT would remove the alias.
+            let from_egress_ip = self.is_in(self.load(rule(), Address::Source), EGRESS_IPS);
+            exempt.push(from_egress_ip.destination_local());
+            exempt.extend(self.inputs.api_vips.iter().map(|it| rule().destination((*it).into())));
+        }
+        let rules = exempt.into_iter().map(accept).chain([self.replace_source(rule(), ALIASES)]);
+        ChainSpec::new("alias-reply", rules)
     }
 
     /// Returns the chains that carry out the choice of a node.

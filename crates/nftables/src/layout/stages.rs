@@ -83,8 +83,8 @@ stages! {
     RollbackSignal: BALANCER, "rollback-signal", Filter, PRE_ROUTING, CONNTRACK - 3;
     /// Exists only in the table that a stopped agent leaves for a rollback. Runs before conntrack.
     RollbackBypass: BALANCER, "rollback-bypass", Filter, PRE_ROUTING, CONNTRACK - 2;
-    /// Runs directly before conntrack, so that the host's `raw` rules see the real TCP flags.
-    BalancerOneWay: BALANCER, "one-way", Filter, PRE_ROUTING, CONNTRACK - 1;
+    /// Runs directly before conntrack, so that the host's `raw` rules see the real addresses and TCP flags.
+    BalancerBeforeConntrack: BALANCER, "before-conntrack", Filter, PRE_ROUTING, CONNTRACK - 1;
     /// Runs directly after conntrack.
     TakeoverPrerouting: TAKEOVER, "prerouting", Filter, PRE_ROUTING, CONNTRACK + 1;
     /// Runs after conntrack, and before a host's `ct state invalid drop`. After a failover, a node has no
@@ -94,6 +94,8 @@ stages! {
     NodeFirewall: FIREWALL, "prerouting", Filter, PRE_ROUTING, CONNTRACK + 10;
     /// Runs after conntrack and before DNAT, where a packet has the addresses that the pod wrote.
     ResetRewrite: RESET, "rewrite", Filter, PRE_ROUTING, MANGLE;
+    /// Runs after the host's `mangle` rules, which may erase the packet mark, and before DNAT.
+    BalancerAfterMangle: BALANCER, "after-mangle", Filter, PRE_ROUTING, MANGLE + 1;
     /// Runs before the DNAT of kube-proxy and of the service proxy.
     BalancerDnat: BALANCER, "prerouting-dnat", Nat, PRE_ROUTING, DNAT - 20;
     /// Runs before the DNAT of kube-proxy.

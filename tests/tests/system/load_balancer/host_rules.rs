@@ -183,6 +183,43 @@ fn the_hosts_own_marks_stay_on_packets_and_connections() -> Result {
     lab.wait_servers(VIP, &[2])
 }
 
+/// Checks new connections through n1, in both families: to the pod on n2, and from it with an egress IP.
+fn check_relaying_with(rules: &[(&str, &str)]) -> Result {
+    let lab = Lab::start(&[])?;
+    let _server = egress::configure(&lab, EGRESS_IP)?;
+    lab.create_service_for("b")?;
+    lab.wait_direct_to(VIP, &[2])?;
+    [VIP, EGRESS_IP].into_iter().try_for_each(|ip| lab.move_to(ip, 1))?;
+    for node in lab.cluster.nodes() {
+        for (priority, rules) in rules {
+            let chain = format!("type filter hook prerouting priority {priority}; {rules};");
+            node.exec(&[
+                "nft",
+                &format!("table inet host {{ chain at-{priority} {{ {chain} }}; }}"),
+            ])?;
+        }
+    }
+    // The agent needs up to 6 s to find a reverse path check.
+    wait_until("connections to work", CONDITION_TIMEOUT, || {
+        Ok(both_families(VIP)?.into_iter().all(|to| request(&lab.outside(), to).is_ok()))
+    })?;
+    wait_outcome(&lab.outside(), VIP, true)?;
+    egress::wait_source(&lab.pods[1].netns(), EGRESS_IP)
+}
+
+#[test]
+fn raw_rules_that_drop_reserved_addresses_see_no_alias() -> Result {
+    let bogons = "ip saddr 240.0.0.0/4 drop; ip daddr 240.0.0.0/4 drop; \
+                  ip6 saddr 100::/64 drop; ip6 daddr 100::/64 drop";
+    check_relaying_with(&[("raw", bogons)])
+}
+
+#[test]
+fn a_reverse_path_check_passes_although_the_host_restores_the_connection_mark() -> Result {
+    let check = "meta l4proto { tcp, udp } fib saddr . mark . iif oif missing drop";
+    check_relaying_with(&[("mangle", "meta mark set ct mark"), ("filter", check)])
+}
+
 #[test]
 fn only_a_mark_check_in_nftables_or_iptables_legacy_adds_a_routing_rule() -> Result {
     let lab = Lab::with_twin()?;
