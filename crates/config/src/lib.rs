@@ -229,6 +229,8 @@ pub struct Config {
     pub takeover: Takeover,
     /// The policies of Calico that may stop applying in a migration from Canal.
     pub takeover_ignore_policies: Vec<String>,
+    /// The type of an uninstalled CNI plugin whose configuration files the agent disables.
+    pub replace_cni_plugin: Option<String>,
     /// CNI configuration directory that the runtime uses only while the previous CNI plugin is
     /// enabled.
     pub old_cni_conf_dir: Option<PathBuf>,
@@ -602,6 +604,7 @@ fn read_config(r: &mut Reader<'_>) -> Config {
             Vec::new(),
             value::calico_policies,
         ),
+        replace_cni_plugin: r.get("REPLACE_CNI_PLUGIN", None, value::cni_plugin_type),
         old_cni_conf_dir: r.get("OLD_CNI_CONF_DIR", None, optional_dir),
         old_cni_bin_dir: r.get("OLD_CNI_BIN_DIR", None, optional_dir),
         cni_cache_dir: r.get("CNI_CACHE_DIR", PathBuf::new(), value::absolute_path),

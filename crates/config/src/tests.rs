@@ -142,6 +142,7 @@ const INVALID_VALUES: &[(&str, &[&str])] = &[
     ("CNI_BIN_DIR", &["relative"]),
     ("TAKEOVER", &["flannel"]),
     ("TAKEOVER_IGNORE_POLICIES", &["*", "a:b"]),
+    ("REPLACE_CNI_PLUGIN", &["on", "05-cilium.conflist", "calico,cilium-cni"]),
     ("OLD_CNI_CONF_DIR", &["relative"]),
     ("OLD_CNI_BIN_DIR", &["relative"]),
     ("CNI_CACHE_DIR", &["relative"]),

@@ -113,6 +113,19 @@ pub(super) fn calico_policies(text: &str) -> Parsed<Vec<String>> {
     list_items(text).into_iter().map(parse).collect()
 }
 
+/// Parses the `type` of a CNI plugin, which is the name of its binary.
+pub(super) fn cni_plugin_type(text: &str) -> Parsed<Option<String>> {
+    let is_type = |name: &str| {
+        list_keyword(name, true).is_none()
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    match list_items(text)[..] {
+        [] => Ok(None),
+        [name] if is_type(name) => Ok(Some(name.to_owned())),
+        _ => Err(format!("`{}` is not the type of a CNI plugin", escape_excerpt(text))),
+    }
+}
+
 /// Parses a list of Kubernetes namespace names.
 pub(super) fn namespaces(text: &str) -> Parsed<Vec<String>> {
     list_items(text).into_iter().map(listed_namespace).collect()

@@ -509,6 +509,14 @@ pub const VARS: &[Var] = &[
         .example("default.deny-egress,shop/default.web")
         .help("the policies of Calico's own kinds that may stop applying in a migration from Canal")
         .details("`agent takeover --check` prints their names."),
+    Var::new(MIGRATION, "REPLACE_CNI_PLUGIN", "", "a plugin's `type` in its CNI configuration")
+        .words(OFF)
+        .example("cilium-cni")
+        .help("an uninstalled CNI plugin whose leftover configuration the agent disables")
+        .details(
+            "Once the agent is ready, it appends `.off` to the name of each file that uses this \
+             plugin and sorts before weft's file. Running pods are not migrated.",
+        ),
     Var::new(MIGRATION, "OLD_CNI_CONF_DIR", "", DIR)
         .example("/var/lib/rancher/k3s/agent/etc/cni/net.d")
         .help(

@@ -184,9 +184,32 @@ pub fn install_conflists(config: &Config, text: &str) -> Result<ConfigConflicts,
     let mut conflicts = ConfigConflicts::default();
     for dir in conf_dirs(config) {
         conflicts.damaged = install_conflist(dir, text)?.or(conflicts.damaged);
+        // This comes after weft's own file, so that the runtime is never without a network.
+        if let Some(plugin) = &config.replace_cni_plugin {
+            disable_configs_of(plugin, dir);
+        }
         conflicts.shadowed_by = conflicts.shadowed_by.or_else(|| shadowing_config(dir));
     }
     Ok(conflicts)
+}
+
+/// Renames the files in `dir` that use `plugin` and sort before weft's. Multus keeps its file, because
+/// pods would otherwise start without their secondary networks. A file that cannot be renamed is
+/// reported as `CniNotFirst`.
+fn disable_configs_of(plugin: &str, dir: &Path) {
+    for name in list_files(dir).into_iter().filter(|name| precedes_weft(name)) {
+        let (path, disabled) = (dir.join(&name), dir.join(format!("{name}.off")));
+        let conf = read_json(&path);
+        if uses_plugin(&conf, plugin)
+            && !uses_plugin(&conf, PLUGIN)
+            && multus::entry(&conf).is_none()
+        {
+            match fs::rename(&path, &disabled) {
+                Ok(()) => tracing::info!("{} is now {}", path.display(), disabled.display()),
+                Err(error) => tracing::warn!("cannot rename {}: {error}", path.display()),
+            }
+        }
+    }
 }
 
 /// Installs the plugin binary from the directory of the agent's executable.
@@ -260,20 +283,27 @@ pub fn is_in_use(config: &Config) -> bool {
 
 /// Returns the configuration file in `dir` that runtimes use instead of weft's, if any.
 pub(crate) fn shadowing_config(dir: &Path) -> Option<PathBuf> {
-    let entries = fs::read_dir(dir).ok()?.flatten();
-    let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_dir()));
-    let names = files.filter_map(|entry| entry.file_name().into_string().ok());
     let found =
-        find_shadowing_name(names.collect(), |name| fs::read(dir.join(name)).unwrap_or_default());
+        find_shadowing_name(list_files(dir), |name| fs::read(dir.join(name)).unwrap_or_default());
     found.map(|name| dir.join(name))
+}
+
+fn list_files(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_dir()));
+    files.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+}
+
+/// Returns true if runtimes read a file with this name before weft's configuration.
+fn precedes_weft(name: &str) -> bool {
+    name < CONFLIST && is_config_file(name)
 }
 
 /// Returns the file among `names` that shadows weft's configuration. Runtimes use the first file by
 /// name. That file may still lead to weft: as a conflist that includes weft's plugin, or through
 /// Multus, which delegates to the next file if it names no default network.
 fn find_shadowing_name(mut names: Vec<String>, read: impl Fn(&str) -> Vec<u8>) -> Option<String> {
-    names.retain(|name| name.as_str() < CONFLIST);
-    names.retain(|name| is_config_file(name));
+    names.retain(|name| precedes_weft(name));
     names.sort_unstable();
     for name in names {
         let text = read(&name);
@@ -554,6 +584,41 @@ mod tests {
             let name = found(&[ours, ("00-multus.conf", &stale), weave]);
             assert_eq!(name.as_deref(), Some("00-multus.conf"), "{stale}");
         }
+    }
+
+    #[test]
+    fn only_the_files_of_the_replaced_plugin_are_disabled() {
+        const CILIUM: &str = r#"{"plugins":[{"type":"cilium-cni"},{"type":"portmap"}]}"#;
+        let dir = TempDir::new();
+        let install = |plugin: &str| {
+            let env = [("CNI_CONF_DIR", dir.to_str().unwrap()), ("REPLACE_CNI_PLUGIN", plugin)];
+            let config = Config::parse(&MapEnv::new(env), &Flags::new()).unwrap();
+            let ours = weft_proto::cni::conflist(&ConflistOptions::default());
+            install_conflists(&config, &ours).unwrap().shadowed_by
+        };
+        let replaced = ["05-cilium.conf", "05-cilium.conflist"];
+        for name in replaced {
+            fs::write(dir.join(name), CILIUM).unwrap();
+        }
+        for plugin in ["", "off", "calico"] {
+            assert_eq!(install(plugin), Some(dir.join(replaced[0])), "{plugin}");
+        }
+        assert_eq!(install("cilium-cni"), None);
+        for name in replaced {
+            assert_eq!(fs::read_to_string(dir.join(format!("{name}.off"))).unwrap(), CILIUM);
+        }
+
+        let kept = [
+            ("00-multus.conf", &*format!(r#"{{"type":"multus","delegates":[{CILIUM}]}}"#)),
+            ("05-chain.conflist", r#"{"plugins":[{"type":"weft"},{"type":"cilium-cni"}]}"#),
+            ("10-calico.conflist", r#"{"plugins":[{"type":"calico"}]}"#),
+            ("20-secondary.conflist", CILIUM),
+        ];
+        for (name, text) in kept {
+            fs::write(dir.join(name), text).unwrap();
+        }
+        assert_eq!(install("cilium-cni"), Some(dir.join("00-multus.conf")));
+        assert!(kept.iter().all(|(name, _)| dir.join(name).exists()));
     }
 
     #[test]
