@@ -1,6 +1,9 @@
 # Standard forms for the policies of Cilium, Calico and Antrea. See docs/cilium.md, "Rewrite policies".
-# Each policy stands alone: copy those that you need. The pod CIDR is 10.244.0.0/16, and the nodes are
-# in 192.0.2.0/27. In a dual-stack cluster, add the IPv6 CIDRs.
+# cilium/original-policies.yaml has the Cilium policy that each example replaces, under the same name.
+# Some examples consist of two objects with that name, and need both.
+#
+# The pod CIDR is 10.244.0.0/16. The control plane node is 192.0.2.1, and the other nodes are 192.0.2.2
+# and 192.0.2.3. In a dual-stack cluster, add the IPv6 addresses.
 
 # The database accepts the shop's web pods, and Prometheus from another namespace.
 apiVersion: networking.k8s.io/v1
@@ -20,7 +23,17 @@ spec:
           podSelector:
             matchLabels: {app: prometheus}
       ports:
-        - port: 5432
+        - {port: 5432, protocol: TCP}
+---
+# Nothing may connect to the database. In Cilium, this is `ingress: [{}]`. Do not copy that empty rule,
+# because in a NetworkPolicy it allows everything.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: isolate, namespace: shop}
+spec:
+  podSelector:
+    matchLabels: {app: db}
+  policyTypes: [Ingress]
 ---
 # The web pods connect only to the Service db. Name its pods and its targetPort, because policy applies
 # after DNAT. Like every policy that restricts egress, this one also needs a rule for DNS.
@@ -36,7 +49,7 @@ spec:
         - podSelector:
             matchLabels: {app: db}
       ports:
-        - port: 5432
+        - {port: 5432, protocol: TCP}
     - to:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: kube-system}
@@ -46,7 +59,7 @@ spec:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
 ---
-# The web pods connect only to hosts outside the cluster.
+# The web pods connect only to hosts outside the cluster. When you add a node, add it to `except`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: world, namespace: shop}
@@ -58,10 +71,10 @@ spec:
     - to:
         - ipBlock:
             cidr: 0.0.0.0/0
-            except: [10.244.0.0/16, 192.0.2.0/27]
+            except: [10.244.0.0/16, 192.0.2.1/32, 192.0.2.2/32, 192.0.2.3/32]
 ---
-# The web pods connect only to the API server. Use the nodes' addresses and the server's own port, not
-# its ClusterIP and port 443.
+# The web pods connect only to the API server. Use the control plane nodes' addresses and the server's
+# own port, not its ClusterIP and port 443.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: nodes, namespace: shop}
@@ -71,11 +84,12 @@ spec:
   policyTypes: [Egress]
   egress:
     - to:
-        - ipBlock: {cidr: 192.0.2.0/27}
+        - ipBlock: {cidr: 192.0.2.1/32}
       ports:
-        - port: 6443
+        - {port: 6443, protocol: TCP}
 ---
-# The web pods communicate only with pods and nodes.
+# The web pods communicate only with pods and nodes. The nodes' whole subnet would also allow the
+# router and other hosts in it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: cluster, namespace: shop}
@@ -86,14 +100,18 @@ spec:
   ingress:
     - from:
         - namespaceSelector: {}
-        - ipBlock: {cidr: 192.0.2.0/27}
+        - ipBlock: {cidr: 192.0.2.1/32}
+        - ipBlock: {cidr: 192.0.2.2/32}
+        - ipBlock: {cidr: 192.0.2.3/32}
   egress:
     - to:
         - namespaceSelector: {}
-        - ipBlock: {cidr: 192.0.2.0/27}
+        - ipBlock: {cidr: 192.0.2.1/32}
+        - ipBlock: {cidr: 192.0.2.2/32}
+        - ipBlock: {cidr: 192.0.2.3/32}
 ---
-# Other namespaces cannot reach the shop's database port, whatever a NetworkPolicy allows. The first
-# matching rule wins, and lower priorities come first. Pass leaves the decision to NetworkPolicies.
+# Pods in other namespaces cannot reach port 5432 in the shop, whatever a NetworkPolicy allows. Policies
+# with a lower priority number are evaluated first, and the first matching rule wins.
 apiVersion: policy.networking.k8s.io/v1alpha2
 kind: ClusterNetworkPolicy
 metadata: {name: deny}
@@ -104,17 +122,27 @@ spec:
     namespaces:
       matchLabels: {kubernetes.io/metadata.name: shop}
   ingress:
-    - action: Pass
-      from:
-        - namespaces:
-            matchLabels: {kubernetes.io/metadata.name: shop}
     - action: Deny
       from:
-        - namespaces: {}
+        - namespaces:
+            matchExpressions:
+              - {key: kubernetes.io/metadata.name, operator: NotIn, values: [shop]}
+      # In Cilium, a port without a protocol means all three.
       protocols:
         - tcp: {destinationPort: {number: 5432}}
+        - udp: {destinationPort: {number: 5432}}
+        - sctp: {destinationPort: {number: 5432}}
 ---
-# Prometheus may connect to all pods, whatever their NetworkPolicies say. This isolates no pod.
+# In Cilium, a deny rule also isolates the pods. Omit this only if the original has enableDefaultDeny: false.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: deny, namespace: shop}
+spec:
+  podSelector: {}
+  policyTypes: [Ingress]
+---
+# Prometheus may connect to all pods, whatever their NetworkPolicies say. This isolates no pod, like
+# enableDefaultDeny: false. Its priority number must be higher than that of every Deny policy.
 apiVersion: policy.networking.k8s.io/v1alpha2
 kind: ClusterNetworkPolicy
 metadata: {name: allow}
@@ -132,8 +160,7 @@ spec:
             podSelector:
               matchLabels: {app: prometheus}
 ---
-# Outside kube-system, traffic that no other policy decides is denied. An ingress rule can name only
-# pods: to deny other clients, also create a NetworkPolicy in each namespace.
+# Outside kube-system, traffic is denied unless another policy allows it.
 apiVersion: policy.networking.k8s.io/v1alpha2
 kind: ClusterNetworkPolicy
 metadata: {name: default-deny}
@@ -152,3 +179,12 @@ spec:
     - action: Deny
       to:
         - networks: [0.0.0.0/0, "::/0"]
+---
+# The ingress rule above can match only pods. To deny nodes and outside clients too, create this policy
+# in every namespace except kube-system, including namespaces that you add later.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: default-deny, namespace: shop}
+spec:
+  podSelector: {}
+  policyTypes: [Ingress]

@@ -4,6 +4,8 @@ env:
   IPALLOC_RANGE: 10.244.0.0/16
   # Cilium's k8sServiceHost and k8sServicePort. With Talos' KubePrism: https://127.0.0.1:7445.
   KUBE_APISERVER: https://192.0.2.1:6443
+  # Cilium leaves its CNI file on the nodes, where it would take precedence over weft's.
+  REPLACE_CNI_PLUGIN: cilium-cni
   SERVICE_PROXY: "on"
   # The addresses are in pools.yaml.
   LOAD_BALANCER: "on"

@@ -1,35 +1,32 @@
 //! The commands of `docs/cilium.md`, on a cluster without kube-proxy that runs an imitation of Cilium.
 
+mod imitation;
 mod obstacles;
 mod pitfalls;
 
-use std::fs::{self, Permissions};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::PermissionsExt;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use serde_json::{Value, json};
+use serde_json::json;
 use weft_proto::api::Reason;
 use weft_tests::Result;
-use weft_tests::kubernetes::images::TOOLBOX;
-use weft_tests::kubernetes::kubectl::{list, text, write_json};
+use weft_tests::kubernetes::kubectl::{list, text};
 use weft_tests::kubernetes::pods::{self, HTTP_PORT};
 use weft_tests::kubernetes::report::Report;
-use weft_tests::kubernetes::weft::{self, Manifest, NAMESPACE};
-use weft_tests::kubernetes::{Family, KubeCluster, KubeNode, reference};
+use weft_tests::kubernetes::weft::{self, Manifest};
+use weft_tests::kubernetes::{Family, KubeCluster};
 
+use self::imitation::{CONFLIST, TAINT, add_service_rule};
 use super::full_stack::{Checkout, commands_under, wait_full_stack};
 use super::kubeadm::wait_for_all_pods;
 use super::load_balancer::spare_addresses;
-use super::service_proxy::{wait_for_rollout, wait_nodes};
+use super::service_proxy::wait_nodes;
 use super::workloads::Service;
-use super::{CLUSTER_TIMEOUT, agent_log_tails, custom_resources};
+use super::{CLUSTER_TIMEOUT, agent_log_tails};
 
 const PAGE: &str = "docs/cilium.md";
 const EDITED_FILES: &[&str] = &["examples/cilium/values.yaml", "examples/cilium/pools.yaml"];
-const CONFLIST: &str = "/etc/cni/net.d/05-cilium.conflist";
-const TAINT: &str = "node.cilium.io/agent-not-ready";
 /// The last byte of the LoadBalancer IP. It is not the pool's first, which weft would assign anyway.
 const ADDRESS_HOST: u8 = 205;
 
@@ -40,7 +37,7 @@ fn the_guide_replaces_an_imitation_of_cilium() -> Result {
     let mut cluster =
         report.required_step("kubeadm without kube-proxy, and the imitation", || {
             let cluster = KubeCluster::start_with_kubeadm_without_kube_proxy(3, &[weft::image()?])?;
-            install_imitation(&cluster)?;
+            imitation::install(&cluster)?;
             start_shop(&cluster)?;
             let components = cluster.describe_versions()?;
             Ok((cluster, components))
@@ -52,7 +49,7 @@ fn the_guide_replaces_an_imitation_of_cilium() -> Result {
     report.step("preflight names the objects that need Cilium", || obstacles::check(&cluster));
     follow_all(&mut report, &cluster, &commands_under(PAGE, "Prepare")?)?;
     report.required_step("Cilium's taint, on one node", || {
-        Ok(((), cluster.kubectl().run(&["taint", "node", "n2", &format!("{TAINT}:NoSchedule")])?))
+        Ok(((), imitation::taint(&cluster, "n2")?))
     })?;
     let outage_start = Instant::now();
     follow_all(&mut report, &cluster, &switch)?;
@@ -61,9 +58,9 @@ fn the_guide_replaces_an_imitation_of_cilium() -> Result {
             Ok(status.conditions.iter().any(|it| it.reason == Reason::RangeOverlap))
         })?;
         for node in cluster.nodes() {
-            ensure!(!node.file(CONFLIST).exists(), "{} still has {CONFLIST}", node.name());
+            ensure!(node.file(CONFLIST).exists(), "{} has lost {CONFLIST}", node.name());
         }
-        Ok(((), "RangeOverlap, and Cilium's file is gone".to_owned()))
+        Ok(((), "RangeOverlap, and Cilium has left its file".to_owned()))
     })?;
     report.required_step("reboot", || {
         reboot(&mut cluster)?;
@@ -79,6 +76,7 @@ fn the_guide_replaces_an_imitation_of_cilium() -> Result {
         let shop = Service::fetch(&cluster, "shop")?.at(Family::V4, 80)?;
         pods::http(cluster.node(1).netns(), shop, "/hostname")
     });
+    follow_all(&mut report, &cluster, &commands_under(PAGE, "Clean up")?)?;
     report.step("leftover and missing CNI files", || pitfalls::check_cni_files(&cluster));
     report.step("a gateway's Services", || pitfalls::check_gateway_services(&cluster));
     report.finish()
@@ -183,87 +181,4 @@ fn start_shop(cluster: &KubeCluster) -> Result {
     }
     pods::http(cluster.node(1).netns(), cluster_ip, "/hostname")?;
     wait_for_all_pods(cluster).map(drop)
-}
-
-/// Adds a rule that stands in for Cilium's socket load balancer: it precedes all other Service rules,
-/// and nothing updates or removes it.
-fn add_service_rule(node: &KubeNode, cluster_ip: IpAddr, endpoint: SocketAddr) -> Result {
-    let chains = ["prerouting", "output"].map(|hook| {
-        format!(
-            "chain {hook} {{ type nat hook {hook} priority -190; \
-             ip daddr {cluster_ip} meta l4proto tcp dnat to {endpoint}; }};"
-        )
-    });
-    node.exec(&["nft", &format!("table ip cilium {{ {} }}", chains.concat())]).map(drop)
-}
-
-fn install_imitation(cluster: &KubeCluster) -> Result {
-    for (index, node) in cluster.nodes().iter().enumerate() {
-        install_plugin(node, index)?;
-        for (other, peer) in cluster.nodes().iter().enumerate().filter(|(at, _)| *at != index) {
-            let route = format!("route add 10.244.{other}.0/24 via {}\n", peer.address(Family::V4));
-            node.netns().ip(&route)?;
-        }
-        add_service_rule(node, Family::V4.api_service(), cluster.api(Family::V4))?;
-    }
-    let kinds = [
-        ["CiliumNetworkPolicy", "ciliumnetworkpolicies", "Namespaced"],
-        ["CiliumClusterwideNetworkPolicy", "ciliumclusterwidenetworkpolicies", "Cluster"],
-    ];
-    custom_resources::define(cluster.kubectl(), "cilium.io", "v2", &kinds)?;
-    cluster.kubectl().apply(&[
-        json!({
-            "apiVersion": "v1", "kind": "ConfigMap",
-            "metadata": {"name": "cilium-config", "namespace": NAMESPACE},
-            "data": {"cni-uninstall": "false"},
-        }),
-        host_workload("DaemonSet", "cilium", agent_spec()),
-        host_workload("Deployment", "cilium-operator", pods::spec(&pods::idle())),
-    ])?;
-    wait_for_rollout(cluster, "daemonset/cilium")?;
-    cluster.wait_ready(CLUSTER_TIMEOUT).map(drop)
-}
-
-/// Installs a `cilium-cni` that delegates to `bridge`.
-fn install_plugin(node: &KubeNode, index: usize) -> Result {
-    reference::copy(node)?;
-    let plugin = node.file("opt/cni/bin/cilium-cni");
-    fs::write(&plugin, "#!/bin/sh\nexec ${0%/*}/bridge </etc/cni/cilium.json\n")?;
-    fs::set_permissions(&plugin, Permissions::from_mode(0o755))?;
-    node.netns().ip(&format!(
-        "link add cilium_host up type bridge\naddr add 10.244.{index}.1/24 dev cilium_host\n"
-    ))?;
-    let bridge = json!({
-        "cniVersion": "0.3.1", "name": "cilium", "type": "bridge", "bridge": "cilium_host",
-        "isDefaultGateway": true,
-        "ipam": {"type": "host-local", "subnet": format!("10.244.{index}.0/24")},
-    });
-    write_json(&node.file("etc/cni/cilium.json"), &bridge)
-}
-
-/// Returns a pod that holds the health port and writes the CNI file. Like Cilium's agent, it deletes
-/// the file when it stops only if `cni-uninstall` was true when it started.
-fn agent_spec() -> Value {
-    let conflist =
-        json!({"cniVersion": "0.3.1", "name": "cilium", "plugins": [{"type": "cilium-cni"}]});
-    let start = format!("echo '{conflist}' >{CONFLIST} && exec /e2e-server serve 10256 8472");
-    let stop = format!("[ $UNINSTALL != true ] || busybox rm {CONFLIST}");
-    let setting = json!({"configMapKeyRef": {"name": "cilium-config", "key": "cni-uninstall"}});
-    let mut spec = pods::spec(&json!({
-        "name": "cilium-agent", "image": TOOLBOX, "command": ["sh", "-c", start],
-        "env": [{"name": "UNINSTALL", "valueFrom": setting}],
-        "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", stop]}}},
-        "volumeMounts": [{"name": "cni", "mountPath": "/etc/cni/net.d"}],
-    }));
-    spec["volumes"] = json!([{"name": "cni", "hostPath": {"path": "/etc/cni/net.d"}}]);
-    spec["terminationGracePeriodSeconds"] = json!(30);
-    spec
-}
-
-fn host_workload(kind: &str, name: &str, mut spec: Value) -> Value {
-    spec["hostNetwork"] = json!(true);
-    spec["tolerations"] = json!([{"operator": "Exists"}]);
-    let mut workload = pods::workload(kind, name, None, &spec);
-    workload["metadata"]["namespace"] = json!(NAMESPACE);
-    workload
 }

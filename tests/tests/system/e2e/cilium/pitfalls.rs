@@ -10,7 +10,7 @@ use weft_tests::Result;
 use weft_tests::kubernetes::pods::{self, HTTP_PORT, PodInfo, PodNetns};
 use weft_tests::kubernetes::{Family, KubeCluster};
 
-use super::CONFLIST;
+use super::imitation::{self, CONFLIST};
 use crate::e2e::CLUSTER_TIMEOUT;
 use crate::e2e::full_stack::wait_full_stack;
 use crate::e2e::load_balancer::spare_addresses;
@@ -20,28 +20,35 @@ use crate::e2e::service_proxy::wait_nodes;
 const ADDRESS_HOST: u8 = 206;
 const GATEWAY_PORTS: [u16; 2] = [80, 443];
 
-/// Cilium's file remains on n1, and a Multus that delegates to Cilium on n2. On n3, Cilium has renamed
-/// weft's file, and a package upgrade has deleted the plugin.
+/// A third plugin's file remains on n1, and a Multus that delegates to Cilium on n2. On n3, Cilium has
+/// run again and renamed weft's file, and a package upgrade has deleted the plugin.
 pub(super) fn check_cni_files(cluster: &KubeCluster) -> Result<String> {
-    let cilium =
-        json!({"cniVersion": "0.3.1", "name": "cilium", "plugins": [{"type": "cilium-cni"}]});
+    let cilium = imitation::network();
+    let calico = json!({"cniVersion": "0.3.1", "name": "calico", "plugins": [{"type": "calico"}]});
     let multus =
         json!({"cniVersion": "0.3.1", "name": "multus", "type": "multus", "delegates": [cilium]});
     let leftovers = [
-        (cluster.node(1).file(CONFLIST), cilium),
+        (cluster.node(1).file("etc/cni/net.d/10-calico.conflist"), calico),
         (cluster.node(2).file("etc/cni/net.d/00-multus.conf"), multus),
     ];
     for (path, content) in &leftovers {
         fs::write(path, content.to_string())?;
     }
-    let conflist = cluster.node(3).file("etc/cni/net.d/10-weft.conflist");
-    let plugin = cluster.node(3).file("opt/cni/bin/weft");
+    let node3 = cluster.node(3);
+    let conflist = node3.file("etc/cni/net.d/10-weft.conflist");
+    let plugin = node3.file("opt/cni/bin/weft");
+    fs::write(node3.file(CONFLIST), cilium.to_string())?;
     fs::rename(&conflist, conflist.with_extension("conflist.cilium_bak"))?;
     fs::remove_file(&plugin)?;
     wait_nodes(cluster, "CniNotFirst, or the restored files", |node, status| {
         let is_reported = status.conditions.iter().any(|it| it.reason == Reason::CniNotFirst);
         Ok(match node.name() {
-            "n3" => conflist.exists() && plugin.exists() && !is_reported,
+            "n3" => {
+                conflist.exists()
+                    && plugin.exists()
+                    && !node.file(CONFLIST).exists()
+                    && !is_reported
+            }
             _ => is_reported && status.health == Health::Broken,
         })
     })?;
