@@ -68,13 +68,18 @@ fn url_host(address: IpAddr) -> String {
 }
 
 /// Returns the lines of all shell blocks between `heading` and the next heading.
-pub(super) fn commands_under(page: &str, heading: &str) -> Result<Vec<String>> {
+pub(super) fn shell_lines_under(page: &str, heading: &str) -> Result<Vec<String>> {
     let page = manifest::read(page)?;
     let (_, rest) = page.split_once(&format!("# {heading}\n")).context("no such heading")?;
     let section = rest.split("\n#").next().unwrap_or_default();
     let blocks = section.split("```sh").skip(1).filter_map(|block| block.split("```").next());
     let lines = blocks.flat_map(str::lines).map(str::trim).filter(|line| !line.is_empty());
-    let commands = Vec::from_iter(lines.map(str::to_owned));
+    Ok(lines.map(str::to_owned).collect())
+}
+
+/// Like [`shell_lines_under`], but fails if a line has more than one command.
+pub(super) fn commands_under(page: &str, heading: &str) -> Result<Vec<String>> {
+    let commands = shell_lines_under(page, heading)?;
     let is_compound = |command: &String| command.contains(['&', ';', '|', '$', '`']);
     ensure!(!commands.iter().any(is_compound), "each line must be one command: {commands:?}");
     Ok(commands)

@@ -7,14 +7,16 @@ use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 use weft_http::Request;
 use weft_tests::kubernetes::images::NGINX;
-use weft_tests::kubernetes::kubectl::text;
+use weft_tests::kubernetes::kubectl::{text, write_json};
 use weft_tests::kubernetes::pods::{self, HTTP_PORT};
 use weft_tests::kubernetes::report::Report;
 use weft_tests::kubernetes::{KubeCluster, weft};
 use weft_tests::{Result, manifest};
 
 use super::dead_node::{ATTEMPT_TIMEOUT, find_last_failure};
-use super::full_stack::{Checkout, PAGE, VALUES_FILES, commands_under, wait_full_stack};
+use super::full_stack::{
+    Checkout, PAGE, VALUES_FILES, commands_under, shell_lines_under, wait_full_stack,
+};
 use super::service_proxy::wait_nodes;
 use super::{CLUSTER_TIMEOUT, custom_resources};
 
@@ -53,7 +55,7 @@ fn traefik_serves_a_route_through_a_power_cut() -> Result {
         Ok((cluster, components))
     })?;
     let checkout = Checkout::create(&cluster, VALUES_FILES)?;
-    for command in commands_under(PAGE, "Gateway API")? {
+    for command in shell_lines_under(PAGE, "Gateway API")? {
         let name = Vec::from_iter(command.split(' ').take(3)).join(" ");
         report.required_step(&name, || Ok(((), follow(&cluster, &checkout, &command)?)))?;
     }
@@ -74,10 +76,8 @@ fn traefik_serves_a_route_through_a_power_cut() -> Result {
 /// Runs one command of the guide, or its stand-in if it needs the Internet.
 fn follow(cluster: &KubeCluster, checkout: &Checkout<'_>, command: &str) -> Result<String> {
     match Vec::from_iter(command.split(' '))[..] {
-        ["kubectl", "apply", "-f", url] if url.starts_with("https://") => {
-            custom_resources::define(cluster.kubectl(), GROUP, "v1", &V1_KINDS)?;
-            custom_resources::define(cluster.kubectl(), GROUP, "v1beta1", &V1BETA1_KINDS)?;
-            Ok("stand-in: CRDs without schemas".to_owned())
+        ["kubectl", .., "-f", url] if url.starts_with("https://") => {
+            install_crds(cluster, checkout, command, url)
         }
         ["helm", "upgrade", "traefik", ..] => {
             start_traefik(cluster)?;
@@ -94,6 +94,29 @@ fn follow(cluster: &KubeCluster, checkout: &Checkout<'_>, command: &str) -> Resu
         }
         _ => bail!("the test does not know the command `{command}`"),
     }
+}
+
+/// Checks that `command` installs the manifest at `url` only while the cluster has no Gateway API CRDs.
+/// A ConfigMap stands in for that manifest.
+fn install_crds(
+    cluster: &KubeCluster,
+    checkout: &Checkout<'_>,
+    command: &str,
+    url: &str,
+) -> Result<String> {
+    let (kubectl, file) = (cluster.kubectl(), cluster.directory().join("gateway-api.json"));
+    let stand_in =
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "release"}});
+    write_json(&file, &stand_in)?;
+    let installs_manifest = || -> Result<bool> {
+        checkout.run(&command.replace(url, &file.to_string_lossy()))?;
+        Ok(kubectl.run(&["delete", "configmap/release", "--ignore-not-found"])?.contains("deleted"))
+    };
+    ensure!(installs_manifest()?, "a cluster without the CRDs does not get them");
+    custom_resources::define(kubectl, GROUP, "v1", &V1_KINDS)?;
+    custom_resources::define(kubectl, GROUP, "v1beta1", &V1BETA1_KINDS)?;
+    ensure!(!installs_manifest()?, "the manifest is installed over existing CRDs");
+    Ok("stand-in: CRDs without schemas, which a second run leaves alone".to_owned())
 }
 
 /// Returns a Deployment with one pod on n2, and one on n3.
