@@ -5,11 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::IteratorRandom;
-use weft_firewall::{Command, Response, UsageReport};
+use tokio::time::timeout;
+use weft_firewall::{Command, Listener, Response};
 use weft_host::machine;
+use weft_kube::Kube;
+use weft_kube::services::search::ExternalPort;
 use weft_mesh::net::PeerNet;
+use weft_netlink::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
 use weft_overlay::connect::{CONNECT_TIMEOUT, Outcome, try_tcp};
+use weft_proto::api::PortMapping;
 use weft_proto::api::canary::{CheckState, PodPath};
+use weft_proto::api::firewall::FirewallMode;
 use weft_proto::wire::v1::NodeRecord;
 
 use crate::{Diagnostics, Requester};
@@ -17,6 +23,7 @@ use crate::{Diagnostics, Requester};
 /// Also precedes the first attempt, so that a running `firewall apply` can take over the probation.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const PEERS_PER_ATTEMPT: usize = 8;
 
 /// Executes this node's part of an `agent firewall` command.
@@ -25,33 +32,69 @@ pub(crate) async fn execute(
     command: Command,
     requester: Requester,
 ) -> Result<Response, String> {
-    let mut response =
-        diagnostics.firewall.execute(command).await.map_err(|error| format!("{error:#}"))?;
-    if let Response::Usage(report) = &mut response {
-        report.is_requester = requester == Requester::ThisNode;
-        add_translated_ports(diagnostics, report).await;
+    let kube = diagnostics.kube.as_ref().filter(|_| requester == Requester::ThisNode);
+    let (mut translated, mut warning) = (list_host_ports(diagnostics), None);
+    // Services are the same on all nodes, so only one node lists them.
+    if let (Some(kube), Command::Review(_) | Command::ReportUsage) = (kube, &command) {
+        match kube.list_external_ports().await {
+            Ok(ports) => translated.extend(ports.into_iter().filter_map(describe_service_port)),
+            Err(error) => {
+                warning = Some(format!("idle NodePorts and LoadBalancer IPs are missing: {error}"))
+            }
+        }
+    }
+    let is_status = matches!(command, Command::Status);
+    let result = diagnostics.firewall.execute(command, translated).await;
+    let mut response = result.map_err(|error| format!("{error:#}"))?;
+    match (&mut response, kube) {
+        (Response::Usage(report), _) => {
+            report.is_requester = requester == Requester::ThisNode;
+            report.warning = warning;
+        }
+        (Response::Review(review), _) => review.warnings.extend(warning),
+        (Response::Status(Some(status)), Some(kube))
+            if is_status && status.mode == FirewallMode::Enforce =>
+        {
+            status.unjoined_nodes = list_unjoined_nodes(diagnostics, kube).await;
+        }
+        _ => {}
     }
     Ok(response)
 }
 
-/// Adds the host ports. NodePorts are the same on all nodes, so only one node lists them.
-async fn add_translated_ports(diagnostics: &Diagnostics, report: &mut UsageReport) {
-    for lease in diagnostics.ipam.leases().iter() {
-        for mapping in
-            lease.port_mappings.iter().filter(|it| it.host_ip.is_none_or(|ip| !ip.is_loopback()))
-        {
-            report.add_listener(&mapping.protocol, mapping.host_port, "a host port".to_owned());
-        }
+fn parse_protocol(name: &str) -> Option<u8> {
+    let known = [("tcp", IPPROTO_TCP), ("udp", IPPROTO_UDP), ("sctp", IPPROTO_SCTP)];
+    known.into_iter().find(|(it, _)| it.eq_ignore_ascii_case(name)).map(|(_, number)| number)
+}
+
+fn list_host_ports(diagnostics: &Diagnostics) -> Vec<Listener> {
+    let leases = diagnostics.ipam.leases();
+    let mappings = leases.iter().flat_map(|lease| &lease.port_mappings);
+    let reachable = mappings.filter(|it| it.host_ip.is_none_or(|ip| !ip.is_loopback()));
+    let describe = |mapping: &PortMapping| {
+        let (protocol, owner) = (parse_protocol(&mapping.protocol)?, "a host port".to_owned());
+        Some(Listener { protocol, port: mapping.host_port, address: None, owner })
+    };
+    reachable.filter_map(describe).collect()
+}
+
+fn describe_service_port(
+    ExternalPort { address, port, protocol, service }: ExternalPort,
+) -> Option<Listener> {
+    let kind = if address.is_some() { "external IP" } else { "NodePort" };
+    let owner = format!("the {kind} of {service}");
+    Some(Listener { protocol: parse_protocol(&protocol)?, port, address, owner })
+}
+
+/// Returns the Nodes that should run an agent, but are not members. Other conditions report an API outage.
+async fn list_unjoined_nodes(diagnostics: &Diagnostics, kube: &Kube) -> Vec<String> {
+    let Ok(Ok(mut nodes)) = timeout(NODE_LIST_TIMEOUT, kube.expected_nodes()).await else {
+        return Vec::new();
+    };
+    for (_, member) in diagnostics.consensus.ledger().members() {
+        nodes.remove(&member.name);
     }
-    let Some(kube) = diagnostics.kube.as_ref().filter(|_| report.is_requester) else { return };
-    match kube.list_node_ports().await {
-        Ok(ports) => {
-            for (port, protocol, service) in ports {
-                report.add_listener(&protocol, port, format!("the NodePort of {service}"));
-            }
-        }
-        Err(error) => report.warning = Some(format!("idle NodePorts are missing: {error}")),
-    }
+    Vec::from_iter(nodes)
 }
 
 /// Confirms each automatic probation during which new connections work. Runs forever.

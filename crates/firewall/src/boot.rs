@@ -19,7 +19,7 @@ pub fn restore(state_dir: &Path, config: Option<&Config>) -> Result<bool> {
     let state: Option<State> =
         files::read_json(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let State { rules, mut cluster, host: stored_host } = state.unwrap_or_default();
-    if rules.confirmed.is_off() || state_dir.join(OFF_MARKER).exists() {
+    if rules.baseline().is_off() || state_dir.join(OFF_MARKER).exists() {
         return Ok(false);
     }
     // An existing table may belong to an agent that is still running.
@@ -31,12 +31,8 @@ pub fn restore(state_dir: &Path, config: Option<&Config>) -> Result<bool> {
     }
     let mut host = Host::read()?;
     stored_host.add_to(&mut host);
-    TableWriter::open()?.write(Contents {
-        confirmed: rules.confirmed,
-        candidate: None,
-        cluster,
-        host,
-    })?;
+    let confirmed = rules.baseline().clone();
+    TableWriter::open()?.write(Contents { confirmed, candidate: None, cluster, host })?;
     Ok(true)
 }
 

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use weft_host::machine::now_ms;
-use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_netlink::uapi::IPPROTO_UDP;
 use weft_proto::api::firewall::{FirewallMode, FirewallStatus};
 
 use crate::connections::{Interfaces, age, first_packet, for_each_inbound};
 use crate::denials::DENIAL_REASON;
 use crate::engine::Engine;
 use crate::filter::Packet;
-use crate::listeners::read_listeners;
+use crate::listeners::{Listener, read_listeners};
 use crate::report;
 use crate::review::{Review, review};
 use crate::snapshot::ReadFailure;
@@ -70,14 +70,24 @@ pub struct Decision {
     pub message: String,
 }
 
-pub(crate) fn execute(engine: &mut Engine, command: Command) -> Result<Response> {
+pub(crate) fn execute(
+    engine: &mut Engine,
+    command: Command,
+    mut translated: Vec<Listener>,
+) -> Result<Response> {
     engine.reconcile();
+    for listener in &mut translated {
+        // Some load balancers use the addresses of the nodes.
+        listener.address.take_if(|address| engine.cluster.nodes.contains(address));
+    }
     match command {
-        Command::Review(documents) => return review(engine, &documents).map(Response::Review),
+        Command::Review(documents) => {
+            return review(engine, &documents, &translated).map(Response::Review);
+        }
         Command::HasNewConnection => {
             return has_new_connection(engine).map(Response::HasNewConnection);
         }
-        Command::ReportUsage => return report_usage(engine).map(Response::Usage),
+        Command::ReportUsage => return report_usage(engine, translated).map(Response::Usage),
         Command::Evaluate(packet) => return evaluate(engine, packet).map(Response::Decision),
         Command::Status => return Ok(Response::Status(report::status(engine))),
         Command::StartProbation(seconds) => start_probation(engine, Duration::from_secs(seconds))?,
@@ -96,7 +106,7 @@ pub(crate) fn execute(engine: &mut Engine, command: Command) -> Result<Response>
 
 fn start_probation(engine: &mut Engine, duration: Duration) -> Result<()> {
     if engine.replica.snapshot().has_documents()
-        && let Some(prerequisite) = engine.prerequisite
+        && let Some(prerequisite) = engine.prerequisite()
     {
         bail!("the new rules must wait until {prerequisite}");
     }
@@ -125,7 +135,7 @@ fn has_new_connection(engine: &Engine) -> Result<bool> {
     Ok(is_found)
 }
 
-fn report_usage(engine: &mut Engine) -> Result<UsageReport> {
+fn report_usage(engine: &mut Engine, translated: Vec<Listener>) -> Result<UsageReport> {
     engine.observe()?;
     let (state, snapshot) = (&engine.replica.state, engine.replica.snapshot());
     // Most clusters lack the CRD.
@@ -151,14 +161,9 @@ fn report_usage(engine: &mut Engine) -> Result<UsageReport> {
     })?;
 
     let mut listeners = read_listeners()?;
-    listeners.retain(|listener| {
-        let key = (listener.protocol, listener.port);
-        let is_admin_port =
-            listener.protocol == IPPROTO_TCP && filter.admin_ports.contains(&listener.port);
-        !is_admin_port
-            && !filter.hashed.contains_key(&key)
-            && key != (IPPROTO_UDP, engine.cluster.vxlan_port)
-    });
+    listeners.extend(translated);
+    let vxlan = (IPPROTO_UDP, engine.cluster.vxlan_port);
+    listeners.retain(|it| !filter.covers(it) && (it.protocol, it.port) != vxlan);
     let mut bridges = engine.host.virtual_bridges.clone();
     bridges.retain(|name| !filter.trusts_interface(name));
     let mut documents = snapshot.documents.clone().unwrap_or_default();

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use tokio::sync::watch;
 use weft_host::files;
 use weft_host::machine::now_ms;
+use weft_kube::Kube;
 use weft_nftables::disabled;
 use weft_proto::api::firewall::FirewallMode;
 use weft_proto::api::flows::Flow;
@@ -23,6 +24,7 @@ use crate::replica::{Difference, Replica};
 use crate::rules::Rules;
 use crate::snapshot::Snapshot;
 use crate::source::{Origin, Source, replace};
+use crate::startup::Startup;
 use crate::state::{Basis, NodeState, StoredRules};
 use crate::store::{
     AUDIT_FILE, HISTORY_FILE, OFF_MARKER, STATE_FILE, State, Stored, StoredHistory,
@@ -39,12 +41,7 @@ pub(crate) struct Engine {
     pub replica: Replica,
     pub cluster: Cluster,
     pub host: Host,
-    /// What must happen before [`Self::cluster`] is complete enough for a probation.
-    pub prerequisite: Option<&'static str>,
-    /// Whether a confirmed object or another running node enforces.
-    pub cluster_enforces: bool,
-    /// Whether a command or another node has needed this node's report.
-    pub is_report_wanted: bool,
+    pub startup: Startup,
     /// Why the last reconcile has failed.
     pub error: Option<String>,
     /// The mode of the rules that the kernel has last accepted.
@@ -53,7 +50,10 @@ pub(crate) struct Engine {
     /// What audit mode has recorded.
     pub usage: Usage,
     snapshots: watch::Receiver<Snapshot>,
-    had_off_marker: bool,
+    /// What must happen before [`Self::cluster`] is complete enough for a probation.
+    prerequisite: Option<&'static str>,
+    /// Whether a command or another node has needed this node's report.
+    is_report_wanted: bool,
     has_scanned_listeners: bool,
     state_file: Stored<State>,
     history_file: Stored<StoredHistory>,
@@ -86,21 +86,24 @@ impl Engine {
             if is_shared { Replica::shared(name, state) } else { Replica::private(name, state) };
         let mut snapshots = source.snapshot.subscribe();
         snapshots.mark_changed();
+        // An agent that restarts during an outage of the API server does not wait. A new node has reached it.
+        let can_read_objects = observer.config.firewall_file.is_some()
+            || observer.kube.as_ref().is_some_and(Kube::has_reached_configured_server);
+        let must_wait = can_read_objects && replica.state.in_force().is_off();
         Self {
+            startup: if must_wait { Startup::Joining } else { Startup::Undecided },
             observer,
             source,
             replica,
             cluster,
             host: Host::default(),
             prerequisite: None,
-            cluster_enforces: false,
             is_report_wanted: false,
             error: None,
             written_mode: FirewallMode::Off,
             denied_packets: 0,
             usage: audit_file.get().clone(),
             snapshots,
-            had_off_marker: false,
             has_scanned_listeners: false,
             state_file,
             history_file,
@@ -115,7 +118,7 @@ impl Engine {
     pub(crate) fn is_active(&self) -> bool {
         self.replica.state.stored != StoredRules::default()
             || self.has_objects()
-            || self.cluster_enforces
+            || self.cluster_enforces()
     }
 
     fn has_objects(&self) -> bool {
@@ -128,9 +131,12 @@ impl Engine {
         self.is_report_wanted || !self.replica.reports.is_empty() || self.is_active()
     }
 
-    /// Returns true while the node has no rules, and does not know whether it must have some.
-    pub(crate) fn is_starting(&self) -> bool {
-        !self.replica.has_decided && self.replica.state.in_force().is_off()
+    pub(crate) fn request_report(&mut self) {
+        self.is_report_wanted = true;
+    }
+
+    pub(crate) fn prerequisite(&self) -> Option<&'static str> {
+        self.prerequisite
     }
 
     /// Takes the result of a scan. An allowed port remains an SSH port while its server is stopped.
@@ -188,7 +194,7 @@ impl Engine {
             || is_resync_due
             || self.error.is_some()
             || self.replica.state.probation.is_some()
-            || self.has_off_marker() != self.had_off_marker
+            || self.has_off_marker() && !self.is_turned_off()
             || self.table.as_mut().is_some_and(TableWriter::is_damaged)
         {
             self.reconcile();
@@ -208,13 +214,13 @@ impl Engine {
         self.observer.config.state_dir.join(OFF_MARKER).exists()
     }
 
-    pub(crate) fn remove_off_marker(&mut self) -> Result<()> {
-        if self.had_off_marker {
-            files::remove(&self.observer.config.state_dir.join(OFF_MARKER))
-                .with_context(|| format!("cannot remove {OFF_MARKER}"))?;
-            self.had_off_marker = false;
-        }
-        Ok(())
+    fn is_turned_off(&self) -> bool {
+        self.replica.state.stored.basis == Basis::TurnedOff
+    }
+
+    pub(crate) fn remove_off_marker(&self) -> Result<()> {
+        files::remove(&self.observer.config.state_dir.join(OFF_MARKER))
+            .with_context(|| format!("cannot remove {OFF_MARKER}"))
     }
 
     fn read_snapshot(&mut self) {
@@ -244,23 +250,21 @@ impl Engine {
     }
 
     fn update_rules(&mut self) -> Result<()> {
-        self.had_off_marker = self.has_off_marker();
         // Until a node has joined, new rules would not admit the members.
-        let may_update = self.observer.has_joined()
-            || !self.has_objects()
-            || !self.replica.state.in_force().is_off();
-        if self.had_off_marker {
+        let has_joined = self.observer.has_joined();
+        let may_update =
+            has_joined || !self.has_objects() || !self.replica.state.in_force().is_off();
+        if self.has_off_marker() {
             self.replica.state.turn_off();
         }
-        if may_update {
-            self.replica.update(self.admin_ports(), now_ms());
+        if may_update && self.replica.update(self.admin_ports(), now_ms()) {
+            self.startup = Startup::Decided;
+        } else if has_joined {
+            self.startup = self.startup.wait(self.is_active(), Instant::now());
         }
         self.source.needs_nodes.send_if_modified(|old| replace(old, self.has_objects()));
-        self.cluster_enforces =
-            self.replica.state.has_enforcing_object || self.has_enforcing_peer();
-        let is_turned_off = self.replica.state.stored.basis == Basis::TurnedOff;
-        let has_file = matches!(self.source.origin, Origin::File(_));
-        if is_turned_off && self.replica.has_decided && !self.has_objects() && !has_file {
+        let is_unused = !self.has_objects() && !matches!(self.source.origin, Origin::File(_));
+        if self.is_turned_off() && self.startup == Startup::Decided && is_unused {
             self.remove_off_marker()?;
             self.replica.state.stored = StoredRules::default();
         }
@@ -273,10 +277,12 @@ impl Engine {
         Ok(())
     }
 
-    fn has_enforcing_peer(&self) -> bool {
+    /// Returns true if a confirmed object or another running node enforces.
+    pub(crate) fn cluster_enforces(&self) -> bool {
         let running = LazyCell::new(|| self.observer.list_running());
         let mut peers = self.replica.reports.iter().filter(|(name, _)| **name != self.replica.name);
-        peers.any(|(name, report)| report.is_enforcing && running.contains(name))
+        self.replica.state.has_enforcing_object
+            || peers.any(|(name, report)| report.is_enforcing && running.contains(name))
     }
 
     /// Makes a change that may remove access, but only if it can be stored.
@@ -290,7 +296,7 @@ impl Engine {
     fn save_state(&mut self) -> Result<()> {
         let NodeState { stored, history, .. } = &self.replica.state;
         let mut state = State { rules: stored.clone(), ..State::default() };
-        if !stored.confirmed.is_off() {
+        if !stored.baseline().is_off() {
             state.cluster = self.cluster.clone();
             state.host = StoredHost::new(&self.host);
         }
@@ -316,9 +322,8 @@ impl Engine {
 
     fn write_table(&mut self) -> Result<()> {
         let state = &self.replica.state;
-        if state.in_force().is_off() && state.stored.confirmed.is_off() {
-            if !self.replica.has_decided && !self.had_off_marker {
-                // A node that has lost its state may still have its table.
+        if state.in_force().is_off() && state.stored.baseline().is_off() {
+            if !self.startup.may_remove_table(self.is_turned_off()) {
                 return Ok(());
             }
             self.table = None;
@@ -329,8 +334,11 @@ impl Engine {
             return Ok(());
         }
         let contents = Contents {
-            confirmed: state.stored.confirmed.clone(),
-            candidate: state.probation.as_ref().map(|it| (it.candidate.rules.clone(), it.deadline)),
+            confirmed: state.stored.baseline().clone(),
+            candidate: state
+                .probation
+                .as_ref()
+                .map(|it| (it.candidate.enforced().clone(), it.deadline)),
             cluster: self.cluster.clone(),
             host: self.host.clone(),
         };

@@ -11,6 +11,7 @@ use weft_proto::names::{BRIDGE, WIREGUARD};
 
 use crate::cluster::Cluster;
 use crate::host::Host;
+use crate::listeners::Listener;
 use crate::rules::{Grant, Rules, is_restriction};
 
 const DHCP_CLIENT_PORTS: [u16; 2] = [68, 546];
@@ -154,6 +155,20 @@ impl<'a> Filter<'a> {
         } else {
             self.trusts_interface(&input_interface()).then_some("the input interface is trusted")
         }
+    }
+
+    /// Returns true if the rules provide for some clients of this listener, or if it needs no rule.
+    pub(crate) fn covers(&self, &Listener { protocol, port, address, .. }: &Listener) -> bool {
+        let wanted = Grant::for_port(protocol, port, None);
+        let is_for_address = |grant: &&Grant| match address {
+            Some(address) => grant.to.is_some_and(|net| net.contains(&address)),
+            None => grant.to.is_none(),
+        };
+        let hashed = self.hashed.get(&(protocol, port)).into_iter().flatten();
+        hashed.chain(&self.unhashed).filter(is_for_address).any(|it| it.shares_port_with(&wanted))
+            || address.is_some_and(|it| {
+                self.cluster.balancer.frontends.contains(&((it, port).into(), protocol))
+            })
     }
 
     /// Returns the egress IPs whose packets pass. One that is also on an interface would open all ports.

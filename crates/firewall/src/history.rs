@@ -53,6 +53,9 @@ struct Confirmation {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct RecentRevision {
+    /// The history's epoch when the revision was replaced.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    epoch: u64,
     replaced_ms: u64,
     revision: Revision,
 }
@@ -63,6 +66,13 @@ pub(crate) struct History {
     /// Newest first.
     recent: Vec<RecentRevision>,
     specs: Specs,
+    /// Grows with each confirmation by an operator, which no undo may revert.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    epoch: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl History {
@@ -71,7 +81,7 @@ impl History {
     }
 
     pub(crate) fn digest(&self) -> Digest {
-        digest(&(&self.objects, &self.recent))
+        digest(&(&self.objects, &self.recent, self.epoch))
     }
 
     pub(crate) fn specs(&self) -> &Specs {
@@ -84,9 +94,19 @@ impl History {
         objects.filter_map(|(name, it)| Some((name.clone(), it.version.clone()?))).collect()
     }
 
-    /// Returns the revisions that were replaced within the undo period, newest first.
+    /// Returns the revisions that may return without probation, newest first.
     pub(crate) fn recent(&self) -> impl Iterator<Item = &Revision> {
-        self.recent.iter().map(|recent| &recent.revision)
+        self.recent.iter().filter(|it| it.epoch == self.epoch).map(|it| &it.revision)
+    }
+
+    /// Identifies all revisions that were replaced within the undo period.
+    pub(crate) fn list_replaced(&self) -> Vec<Digest> {
+        self.recent.iter().map(|it| digest(&it.revision)).collect()
+    }
+
+    /// Ends the undo period of all earlier revisions.
+    pub(crate) fn start_epoch(&mut self, now_ms: u64) {
+        self.epoch = now_ms.max(self.epoch.saturating_add(1));
     }
 
     /// Confirms the changes from `old` to `new`, and leaves the other objects alone.
@@ -94,7 +114,11 @@ impl History {
         if old == new {
             return;
         }
-        self.recent.push(RecentRevision { replaced_ms: now_ms, revision: self.confirmed() });
+        self.recent.push(RecentRevision {
+            epoch: self.epoch,
+            replaced_ms: now_ms,
+            revision: self.confirmed(),
+        });
         for name in list_changes(old, new) {
             let version = new.get(&name).cloned();
             tracing::debug!(name, version, "confirmed a version of a NodeFirewall");
@@ -109,7 +133,7 @@ impl History {
 
     /// Adds what another node knows.
     pub(crate) fn merge(&mut self, other: Self, now_ms: u64) {
-        let previous = self.confirmed();
+        self.epoch = self.epoch.max(other.epoch);
         for (name, confirmation) in other.objects {
             if self.objects.get(&name).is_none_or(|known| *known < confirmation) {
                 self.objects.insert(name, confirmation);
@@ -117,21 +141,17 @@ impl History {
         }
         self.recent.extend(other.recent);
         self.specs.extend(other.specs);
-        self.prune_recent(now_ms);
-        // A node that was down for days may bring back a deleted object. This lets the others undo that.
-        let is_replaced = !previous.is_empty() && previous != self.confirmed();
-        if is_replaced && self.recent().all(|revision| *revision != previous) {
-            self.recent.push(RecentRevision { replaced_ms: now_ms, revision: previous });
-        }
         self.prune(now_ms);
     }
 
-    /// Forgets what is older than the undo period, or beyond the limits.
+    /// Forgets the revisions that are older than the undo period, or beyond the limits. Deletions stay, because
+    /// a node that returns after any time may still have the object.
     pub(crate) fn prune(&mut self, now_ms: u64) {
-        self.objects.retain(|_, it| {
-            it.version.is_some() || now_ms.saturating_sub(it.time_ms) < UNDO_PERIOD_MS
-        });
-        self.prune_recent(now_ms);
+        self.recent.retain(|it| it.replaced_ms.abs_diff(now_ms) < UNDO_PERIOD_MS);
+        self.recent.sort_by_cached_key(|it| Reverse(it.clone()));
+        let mut seen = BTreeSet::new();
+        self.recent.retain(|it| seen.insert(it.revision.clone()));
+        self.recent.truncate(MAX_RECENT_REVISIONS);
         let (mut needed, mut bytes) = (BTreeSet::from_iter(self.confirmed().into_values()), 0);
         self.recent.retain(|RecentRevision { revision, .. }| {
             let added = revision.values().filter(|version| !needed.contains(*version));
@@ -143,13 +163,5 @@ impl History {
             fits
         });
         self.specs.retain(|version, _| needed.contains(version));
-    }
-
-    fn prune_recent(&mut self, now_ms: u64) {
-        self.recent.retain(|it| it.replaced_ms.abs_diff(now_ms) < UNDO_PERIOD_MS);
-        self.recent.sort_by_cached_key(|it| Reverse(it.clone()));
-        let mut seen = BTreeSet::new();
-        self.recent.retain(|it| seen.insert(it.revision.clone()));
-        self.recent.truncate(MAX_RECENT_REVISIONS);
     }
 }

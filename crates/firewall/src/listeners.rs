@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -33,9 +33,14 @@ const JOIN_PORTS: [u16; 5] = [2379, 2380, 9443, 19001, 25000];
 
 /// A port that clients could use.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Listener {
+pub struct Listener {
+    /// The IP protocol number.
     pub protocol: u8,
+    /// The port to which clients connect.
     pub port: u16,
+    /// The address of a Service. `None` stands for the node itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
     /// Describes what is behind the port.
     pub owner: String,
 }
@@ -108,7 +113,7 @@ pub(crate) fn read_listeners() -> Result<BTreeSet<Listener>, NetlinkError> {
             // The agent has dozens of UDP sockets for its probes, which need no rule.
             if !(is_own && protocol == IPPROTO_UDP) {
                 let owner = if is_own { "weft's agent" } else { "a process" }.to_owned();
-                found.insert(Listener { protocol, port: address.port(), owner });
+                found.insert(Listener { protocol, port: address.port(), address: None, owner });
             }
         }
     }
@@ -134,7 +139,8 @@ fn find_published_port(rule: &ParsedRule) -> Option<Listener> {
             _ => {}
         }
     }
-    Some(Listener { protocol: protocol?, port: port?, owner: "a Docker container".to_owned() })
+    let owner = "a Docker container".to_owned();
+    Some(Listener { protocol: protocol?, port: port?, address: None, owner })
 }
 
 /// Recognizes SSH servers by their banner, because the agent may not inspect other processes.

@@ -10,7 +10,7 @@ use weft_kube::objects::Labels;
 
 use crate::catalog::{Catalog, Selection};
 use crate::history::{Digest, History, Revision, Specs, apply_changes, digest, list_changes};
-use crate::rules::{Loss, Protection, Rules};
+use crate::rules::Loss;
 use crate::spec::{Documents, KIND, MAX_OBJECTS, check_limits, parse_version};
 
 /// The history must fit into one message between nodes.
@@ -55,10 +55,7 @@ pub(crate) fn decide(history: &History, request: Request<'_>) -> (Plan, Catalog)
     let mut planner = Planner::new(history, request);
     planner.validate_with_nodes();
     planner.add_empty_pools();
-    let mut confirmed = planner.advance(history.confirmed(), Requirement::Nothing);
-    for name in list_changes(&confirmed, &planner.plan.requested) {
-        confirmed = planner.find_fallback(&confirmed, &name).unwrap_or(confirmed);
-    }
+    let confirmed = planner.advance(history.confirmed(), Requirement::Nothing);
     let automatic = planner.advance(confirmed.clone(), Requirement::AutomaticProbation);
     (Plan { confirmed, automatic, ..planner.plan }, planner.catalog)
 }
@@ -251,24 +248,5 @@ impl<'a> Planner<'a> {
 
     fn requests_recent_version(&self, name: &str) -> bool {
         self.plan.requested.get(name).is_some_and(|version| self.is_recent(name, Some(version)))
-    }
-
-    /// Finds a recent version to enforce while the requested one waits, as after the object was deleted and
-    /// created again. It must admit all that the requested one does, or it could repeat a lockout.
-    fn find_fallback(&self, base: &Revision, name: &String) -> Option<Revision> {
-        let wanted = self.plan.requested.get(name)?;
-        let wanted_rules = self.catalog.rules(wanted)?;
-        let current = base.get(name).and_then(|version| self.catalog.rules(version));
-        let current = current.map_or(Protection::Open, Rules::protection);
-        self.history.recent().find_map(|revision| {
-            let version = revision.get(name)?;
-            let rules = self.catalog.rules(version)?;
-            let step = apply_changes(base, revision, &[name.clone()].into());
-            let is_suitable = rules.protection() > current
-                && wanted_rules.compare(rules, self.admin_ports) == Loss::Nothing
-                && self.nodes.iter().all(|node| node.contains(version) == node.contains(wanted))
-                && self.classify(base, &step) == Requirement::Nothing;
-            is_suitable.then_some(step)
-        })
     }
 }

@@ -47,8 +47,6 @@ pub(crate) struct Replica {
     pub reports: Reports,
     /// Whether this run has learned what the other nodes know, or has given up.
     pub has_caught_up: bool,
-    /// Whether this run has found out which rules the node should have.
-    pub has_decided: bool,
     /// Snapshots from before this refresh are older than the history.
     pub awaited_refresh: u64,
     snapshot: Snapshot,
@@ -93,22 +91,26 @@ impl Replica {
                 || self.snapshot.failure == Some(ReadFailure::Forbidden))
     }
 
-    /// Brings the state up to date, unless the node knows too little. It then keeps its rules.
-    pub(crate) fn update(&mut self, admin_ports: BTreeSet<u16>, now_ms: u64) {
+    /// Brings the state up to date, unless the node knows too little. It then keeps its rules. Returns true
+    /// if this call has found out which rules the node should have.
+    pub(crate) fn update(&mut self, admin_ports: BTreeSet<u16>, now_ms: u64) -> bool {
         self.state.history.prune(now_ms);
         if self.must_catch_up() || self.snapshot.refreshed < self.awaited_refresh {
-            return;
+            return false;
         }
         if let Some(documents) = self.find_confirmed_elsewhere() {
             let revision = identify(&documents);
             let specs = documents.values().map(|spec| (digest(spec), spec.to_string())).collect();
             self.state.history.confirm(&self.state.history.confirmed(), &revision, &specs, now_ms);
+            if !self.is_shared {
+                self.state.history.start_epoch(now_ms);
+            }
         }
         let inputs = PlanInputs { history: self.state.history.digest(), admin_ports };
-        if self.planned.as_ref() != Some(&inputs) {
-            self.has_decided |= self.update_state(&inputs.admin_ports, now_ms);
-            self.planned = Some(PlanInputs { history: self.state.history.digest(), ..inputs });
-        }
+        let has_decided = self.planned.as_ref() != Some(&inputs)
+            && self.update_state(&inputs.admin_ports, now_ms);
+        self.planned = Some(PlanInputs { history: self.state.history.digest(), ..inputs });
+        has_decided
     }
 
     /// Returns false if it is still unknown which rules the node should have.

@@ -8,11 +8,12 @@ use weft_proto::api::firewall::{FirewallMode, FirewallStatus};
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::engine::Engine;
-use crate::history::{Revision, digest};
+use crate::history::Revision;
 use crate::members::{self, Report};
 use crate::rules::Rules;
 use crate::snapshot::ReadFailure;
 use crate::source::Origin;
+use crate::startup::Startup;
 use crate::state::Basis;
 
 const MAX_NAMED_PORTS: usize = 4;
@@ -34,16 +35,16 @@ pub(crate) fn status(engine: &Engine) -> Option<FirewallStatus> {
         probation_s: state.probation.as_ref().map(|it| remaining(it.deadline).as_secs()),
         members: engine.cluster.members.len(),
         denied_packets: engine.denied_packets,
-        other_firewalls: Vec::new(),
         open: is_open(engine),
         problem,
+        ..FirewallStatus::default()
     })
 }
 
 /// Updates this node's report, but not before the node has decided. A host that has lost its state recovers
 /// its confirmation from the peers' copy of its previous report.
 pub(crate) fn publish(engine: &mut Engine, status: Option<&FirewallStatus>) {
-    if !engine.replica.has_decided || !engine.is_reporting() {
+    if engine.startup != Startup::Decided || !engine.is_reporting() {
         return;
     }
     let (replica, state) = (&engine.replica, &engine.replica.state);
@@ -53,7 +54,7 @@ pub(crate) fn publish(engine: &mut Engine, status: Option<&FirewallStatus>) {
         ssh_ports: engine.cluster.ssh_ports.clone(),
         is_enforcing: state.stored.confirmed.is_enforcing(),
         versions: if engine.error.is_none() { state.versions.clone() } else { Revision::new() },
-        own_history: (!replica.is_shared).then(|| state.history.recent().map(digest).collect()),
+        own_history: (!replica.is_shared).then(|| state.history.list_replaced()),
         is_watching: replica.is_shared && replica.snapshot().failure.is_none(),
         problem: status.and_then(|it| it.problem.clone()).map(|it| (it.reason, it.message)),
     };
@@ -66,7 +67,7 @@ pub(crate) fn publish(engine: &mut Engine, status: Option<&FirewallStatus>) {
 }
 
 fn is_open(engine: &Engine) -> bool {
-    engine.cluster_enforces && engine.written_mode != FirewallMode::Enforce
+    engine.cluster_enforces() && engine.written_mode != FirewallMode::Enforce
 }
 
 fn problem(reason: Reason, message: &str, hint: &str) -> Condition {
@@ -149,7 +150,7 @@ fn find_waiting_change(engine: &Engine) -> Option<Condition> {
         if !is_listed && (snapshot.nodes.is_some() || state.stored.confirmed.is_off()) {
             return waits("this node's Node is listed");
         }
-        if !engine.replica.has_decided && state.stored.confirmed.is_off() {
+        if engine.startup != Startup::Decided && state.stored.confirmed.is_off() {
             return waits("this node has heard from the cluster");
         }
     }
@@ -159,9 +160,11 @@ fn find_waiting_change(engine: &Engine) -> Option<Condition> {
             "the new rules were not confirmed, and were rolled back",
         );
     }
-    let plan = state.plan.as_ref().filter(|plan| plan.requested.rules != *state.in_force())?;
+    let confirmed =
+        state.probation.as_ref().map_or(&state.stored.confirmed, |it| &it.candidate.rules);
+    let plan = state.plan.as_ref().filter(|plan| plan.requested.rules != *confirmed)?;
     if state.has_automatic_change() {
-        waits(engine.prerequisite.unwrap_or("their probation starts"))
+        waits(engine.prerequisite().unwrap_or("their probation starts"))
     } else if plan.requested.rules.protection() < state.in_force().protection() {
         // `apply` would open the node, so it is not a safe hint.
         let message =
@@ -171,7 +174,7 @@ fn find_waiting_change(engine: &Engine) -> Option<Condition> {
     } else {
         needs_apply(
             Reason::FirewallPending,
-            "the new rules are not in force, because they could lock an administrator out",
+            "the new rules are not fully in force, because they could lock an administrator out",
         )
     }
 }
@@ -187,7 +190,7 @@ fn explain_open_node(engine: &Engine) -> Option<Condition> {
         )
     } else if matches!(engine.source.origin, Origin::None) {
         ("NODE_FIREWALL_FILE is not set", "see `agent explain FirewallOpen`")
-    } else if engine.replica.has_decided {
+    } else if engine.startup == Startup::Decided {
         ("no NodeFirewall selects it", "compare the Node's labels with each nodeSelector")
     } else {
         ("it has not read the NodeFirewalls and its Node", "restore its access to the API server")

@@ -12,6 +12,7 @@ use weft_proto::names::BRIDGE;
 use crate::connections::find_conflicts;
 use crate::engine::Engine;
 use crate::filter::Packet;
+use crate::listeners::Listener;
 use crate::plan::Request;
 use crate::rules::{Loss, Protection, Rules};
 use crate::snapshot::select_for_host;
@@ -40,7 +41,11 @@ pub struct Review {
 }
 
 /// Reviews the requested objects, as if `proposed` were applied.
-pub(crate) fn review(engine: &mut Engine, proposed: &Documents) -> Result<Review> {
+pub(crate) fn review(
+    engine: &mut Engine,
+    proposed: &Documents,
+    translated: &[Listener],
+) -> Result<Review> {
     engine.observe()?;
     let documents = combine(engine, proposed)?;
     let (NodePlan { cluster: plan, requested, .. }, immediate) =
@@ -69,9 +74,20 @@ pub(crate) fn review(engine: &mut Engine, proposed: &Documents) -> Result<Review
                 .to_owned(),
         );
     }
+    let old = state.stored.baseline();
     if old.compare(new, &[].into()) != Loss::Nothing {
-        review.conflicts = find_conflicts(&engine.filter(old), &engine.filter(new))
-            .context("cannot read the conntrack table")?;
+        let (before, after) = (engine.filter(old), engine.filter(new));
+        review.conflicts =
+            find_conflicts(&before, &after).context("cannot read the conntrack table")?;
+        let closed = translated
+            .iter()
+            .filter(|it| !after.covers(it) && (!old.is_enforcing() || before.covers(it)));
+        review.warnings.extend(closed.filter_map(|Listener { address, port, owner, .. }| {
+            Some(format!(
+                "it closes port {port} of {owner}; to keep it open, add a rule with `to: [{}]`",
+                (*address)?
+            ))
+        }));
         review.admin_endpoints = list_admin_endpoints(engine, new);
         for &port in &engine.cluster.ssh_ports {
             if old.opens_tcp_port(port) && !new.opens_tcp_port(port) {
@@ -129,7 +145,7 @@ fn predict_plan(
             "{error}"
         );
     }
-    Ok((plan, state.stored.confirmed))
+    Ok((plan, state.stored.baseline().clone()))
 }
 
 fn list_admin_endpoints(engine: &Engine, rules: &Rules) -> Vec<SocketAddr> {

@@ -123,6 +123,14 @@ impl Rules {
         self.grants.extend(other.grants);
     }
 
+    /// Returns rules that admit all that these or the `requested` ones do.
+    pub(crate) fn widen(mut self, requested: &Self) -> Self {
+        let protection = self.protection().min(requested.protection());
+        self.add(requested.clone());
+        self.admin_from.take_if(|_| protection != Protection::Full);
+        self
+    }
+
     pub(crate) fn is_off(&self) -> bool {
         self.mode == FirewallMode::Off
     }
@@ -240,8 +248,11 @@ impl Rules {
                 .filter(Grant::is_satisfiable)
                 .all(|part| new.grants.iter().any(|grant| grant.covers(&part)))
         };
-        let lost = removed.filter(|old| !is_kept(old));
-        lost.map(classify).max().unwrap_or(Loss::Nothing)
+        // `is_kept` is slow, so it runs only for a grant that could raise the result.
+        removed.fold(Loss::Nothing, |loss, old| match classify(old) {
+            class if class > loss && !is_kept(old) => class,
+            _ => loss,
+        })
     }
 }
 

@@ -1,12 +1,13 @@
 //! Carries out the plan on one node: which rules are confirmed there, and which are on probation.
 
+use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use weft_kube::objects::Labels;
 
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, Selection};
 use crate::history::{Digest, History, Revision, apply_changes, digest, list_changes};
 use crate::plan::{Plan, Request, decide};
 use crate::rules::{Loss, Rules};
@@ -47,6 +48,16 @@ pub(crate) struct StoredRules {
     pub held: Option<(Digest, Hold)>,
     /// The ports that have lost their source restriction without the operator's consent.
     pub unrestricted: BTreeSet<String>,
+    /// Replaces `confirmed` while a change waits. See [`NodeState::find_sum`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sum: Option<Rules>,
+}
+
+impl StoredRules {
+    /// Returns the rules that are in force outside a probation.
+    pub(crate) fn baseline(&self) -> &Rules {
+        self.sum.as_ref().unwrap_or(&self.confirmed)
+    }
 }
 
 /// A revision that is not confirmed yet, with the rules that it gives this node.
@@ -54,6 +65,14 @@ pub(crate) struct StoredRules {
 pub(crate) struct Candidate {
     pub revision: Revision,
     pub rules: Rules,
+    /// Replaces `rules` if further changes wait.
+    pub sum: Option<Rules>,
+}
+
+impl Candidate {
+    pub(crate) fn enforced(&self) -> &Rules {
+        self.sum.as_ref().unwrap_or(&self.rules)
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -115,18 +134,50 @@ impl NodeState {
         self.take_confirmed_rules(&catalog, labels);
 
         let selection = catalog.select(labels);
-        let [automatic, requested] = [&plan.automatic, &plan.requested].map(|revision| {
+        let revisions = [&plan.confirmed, &plan.automatic, &plan.requested];
+        let [confirmed, automatic, requested] = revisions.map(|revision| {
             // A version that only a later release understands must not count as absent.
-            let rules = if catalog.has_all(revision) {
-                catalog.add_up(revision, &selection)
-            } else {
-                self.stored.confirmed.clone()
-            };
-            Candidate { revision: revision.clone(), rules }
+            let (mut rules, mut sum) = (self.stored.confirmed.clone(), None);
+            if catalog.has_all(revision) {
+                rules = catalog.add_up(revision, &selection);
+                sum = self.find_sum(revision, &plan.requested, &catalog, &selection);
+            }
+            Candidate { revision: revision.clone(), rules, sum }
         });
+        self.stored.sum = confirmed.sum.filter(|_| self.follows_history());
         let selecting = plan.requested.iter().filter(|(_, version)| selection.contains(*version));
         let objects = selecting.map(|(name, _)| name.clone()).collect();
         self.set_plan(NodePlan { cluster: plan, automatic, requested, objects });
+    }
+
+    /// Returns the sum of the last enforced and the requested rules, if `base` is not yet the `requested` revision.
+    /// So additions work at once, and only removals wait.
+    fn find_sum(
+        &self,
+        base: &Revision,
+        requested: &Revision,
+        catalog: &Catalog,
+        node: &Selection,
+    ) -> Option<Rules> {
+        let mut last = base.clone();
+        // An object that was deleted or opened has its last enforced version in the history.
+        for name in list_changes(base, requested) {
+            let versions =
+                [base].into_iter().chain(self.history.recent()).filter_map(|it| it.get(&name));
+            let strictest =
+                versions.min_by_key(|it| Reverse(catalog.rules(it).map(Rules::protection)));
+            last.extend(strictest.map(|version| (name, version.clone())));
+        }
+        let [base, last, requested] = [base, &last, requested].map(|it| catalog.add_up(it, node));
+        let old = match base.protection().cmp(&requested.protection()) {
+            Ordering::Less => last,
+            Ordering::Equal if base.list_dropped_restrictions(&requested).is_empty() => {
+                base.clone()
+            }
+            // A change that opens the node or a restricted port may be a mistake, so all of it waits.
+            _ => return None,
+        };
+        old.is_enforcing().then(|| old.widen(&requested)).filter(|sum| *sum != base)
     }
 
     /// Takes the confirmed versions from the history alone, while the objects cannot be read.
@@ -180,6 +231,7 @@ impl NodeState {
         let rules = catalog.add_up(&confirmed, &selection);
         self.stored.unrestricted = self.list_unrestricted(&rules);
         self.stored.basis = if rules.is_off() { Basis::None } else { Basis::History };
+        self.stored.sum.take_if(|_| self.stored.confirmed != rules);
         self.stored.confirmed = rules;
         confirmed.retain(|_, version| selection.contains(version));
         self.versions = confirmed;
@@ -257,7 +309,7 @@ impl NodeState {
     }
 
     pub(crate) fn in_force(&self) -> &Rules {
-        self.probation.as_ref().map_or(&self.stored.confirmed, |it| &it.candidate.rules)
+        self.probation.as_ref().map_or(self.stored.baseline(), |it| it.candidate.enforced())
     }
 
     pub(crate) fn expire(&mut self, now: Instant) {
@@ -278,10 +330,12 @@ impl NodeState {
         else {
             return;
         };
-        let Candidate { revision, rules } = probation.candidate;
+        let Candidate { revision, rules, sum } = probation.candidate;
         self.history.confirm(&plan.confirmed, &revision, &plan.specs, now_ms);
-        let unrestricted = self.list_unrestricted(&rules);
-        self.stored =
-            StoredRules { confirmed: rules, basis: Basis::History, held: None, unrestricted };
+        if !probation.is_automatic && plan.confirmed != revision {
+            self.history.start_epoch(now_ms);
+        }
+        let (basis, unrestricted) = (Basis::History, self.list_unrestricted(&rules));
+        self.stored = StoredRules { confirmed: rules, basis, held: None, unrestricted, sum };
     }
 }

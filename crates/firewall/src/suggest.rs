@@ -10,8 +10,7 @@ use weft_kube::protected::Protected;
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 
 use crate::listeners::Listener;
-use crate::rules::Grant;
-use crate::spec::{API_VERSION, Documents, FIELDS, KIND, PROTOCOLS, add_up, parse_protocol};
+use crate::spec::{API_VERSION, Documents, FIELDS, KIND, PROTOCOLS, add_up};
 use crate::usage::{MAX_CLIENTS, Server, Usage};
 
 const DEFAULT_NAME: &str = "default";
@@ -44,15 +43,6 @@ pub struct UsageReport {
     pub(crate) ssh_ports: BTreeSet<u16>,
     /// The bridges without a NIC that are not trusted.
     pub(crate) bridges: BTreeSet<String>,
-}
-
-impl UsageReport {
-    /// Adds a port that has no socket, such as a NodePort.
-    pub fn add_listener(&mut self, protocol: &str, port: u16, owner: String) {
-        if let Ok(protocol) = parse_protocol(&json!(protocol)) {
-            self.listeners.insert(Listener { protocol, port, owner });
-        }
-    }
 }
 
 /// An item to add to a list in a spec.
@@ -178,12 +168,9 @@ fn list_additions(nodes: &[&UsageReport]) -> Vec<Addition> {
     let (mut ssh_ports, mut bridges) = (BTreeSet::<u16>::new(), BTreeSet::new());
     for node in nodes {
         let rules = add_up(&node.documents).unwrap_or_default();
-        for Listener { protocol, port, owner } in node.listeners.iter().cloned() {
-            let wanted = Grant::for_port(protocol, port, None);
-            if !rules.grants.iter().any(|grant| grant.shares_port_with(&wanted)) {
-                let server = Server { address: None, protocol, port, is_admin_port: false };
-                servers.entry(server).or_default().owners.insert(owner);
-            }
+        for Listener { protocol, port, address, owner } in node.listeners.iter().cloned() {
+            let server = Server { address, protocol, port, is_admin_port: false };
+            servers.entry(server).or_default().owners.insert(owner);
         }
         for (server, clients) in &node.usage.servers {
             servers.entry(*server).or_default().clients.extend(clients);

@@ -36,6 +36,9 @@ pub struct FirewallStatus {
     pub other_firewalls: Vec<String>,
     /// Whether the node does not enforce, although the cluster does.
     pub open: bool,
+    /// The Nodes that are open because their agent has not joined. Only `firewall status` lists them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unjoined_nodes: Vec<String>,
     /// Why the requested rules are not in force, or will not stay in force.
     pub problem: Option<Condition>,
 }

@@ -90,6 +90,10 @@ impl Statuses {
         open.map(|(node, _)| node).collect()
     }
 
+    fn list_unjoined_nodes(&self) -> impl Iterator<Item = &String> {
+        self.answers.values().flatten().flat_map(|status| &status.unjoined_nodes)
+    }
+
     fn print(&self) -> Result<()> {
         let mut rows = vec![["NODE", "OBJECTS", "STATE"].map(str::to_owned)];
         let mut problems = BTreeMap::<_, Vec<&String>>::new();
@@ -107,6 +111,13 @@ impl Statuses {
                 ["the cluster enforces, but this node is open", "see `agent explain FirewallOpen`"];
             problems.entry(problem.map(str::to_owned)).or_default().push(node);
         }
+        for node in self.list_unjoined_nodes() {
+            let problem = [
+                "this Node is open, because its agent has not joined the cluster",
+                "run `agent status` on it",
+            ];
+            problems.entry(problem.map(str::to_owned)).or_default().push(node);
+        }
         let mut text = format_columns(&rows);
         for (problem, nodes) in problems {
             let [message, hint] = problem.map(|text| sanitize(&text));
@@ -120,7 +131,9 @@ impl Statuses {
     fn is_settled(&self) -> Result<bool> {
         self.require_all()?;
         let has_problem = self.answers.values().flatten().any(|status| status.problem.is_some());
-        Ok(!has_problem && self.list_silently_open().is_empty())
+        let has_open_node =
+            !self.list_silently_open().is_empty() || self.list_unjoined_nodes().next().is_some();
+        Ok(!has_problem && !has_open_node)
     }
 }
 

@@ -20,6 +20,7 @@ use weft_proto::wire::firewall::{FirewallQuery, FirewallReply};
 use weft_proto::wire::v1::Failure;
 
 use super::Firewall;
+use crate::engine::Engine;
 use crate::replica::{Difference, Summary};
 
 pub(super) const FANOUT: usize = 4;
@@ -148,7 +149,7 @@ impl ExchangeService {
             .map_err(|error| Failure { code: Failure::BAD_REQUEST, message: error.to_string() })?;
         let reports_differ = firewall.view.borrow().summary.reports != summary.reports;
         if reports_differ && !firewall.view.borrow().is_in_use {
-            firewall.change(|engine| engine.is_report_wanted = true).await;
+            firewall.change(Engine::request_report).await;
         }
         let difference = firewall.engine.lock().await.replica.compare(&summary);
         if !is_follow_up && (reports_differ || difference.history.is_some()) {

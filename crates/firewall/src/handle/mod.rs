@@ -12,7 +12,6 @@ use tokio::time::timeout;
 use weft_dataplane::DataplaneHandle;
 use weft_host::pending_tasks::PendingTasks;
 use weft_host::{aligned_timer, lock, machine};
-use weft_kube::Kube;
 use weft_mesh::net::{PeerNet, Service};
 use weft_netlink::uapi::IPPROTO_TCP;
 use weft_proto::api::firewall::FirewallStatus;
@@ -24,20 +23,17 @@ use self::exchange::{CATCH_UP_TIMEOUT, ExchangeService, FANOUT};
 use crate::cluster::ClusterObserver;
 use crate::commands::{self, Command, Response};
 use crate::engine::Engine;
-use crate::listeners::{SshDetector, find_join_ports, read_sockets};
+use crate::listeners::{Listener, SshDetector, find_join_ports, read_sockets};
 use crate::replica::Summary;
 use crate::report;
 use crate::rules::DEFAULT_ADMIN_PORTS;
 use crate::source::{Source, replace};
+use crate::startup::Startup;
 
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while only the history is left, and waits to expire.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(60);
 const LISTENER_SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// How long the firewall may delay the readiness of a node that has joined.
-const MAX_READINESS_DELAY: Duration = Duration::from_secs(30);
-/// The same limit while nothing indicates that the cluster has a firewall.
-const MAX_IDLE_READINESS_DELAY: Duration = Duration::from_secs(5);
 /// After each round, the loop pauses for this multiple of the round's duration, within the following limits.
 const PAUSE_FACTOR: u32 = 20;
 const MIN_PAUSE: Duration = Duration::from_millis(20);
@@ -51,14 +47,7 @@ struct View {
     /// Whether this node or another one has a firewall.
     is_in_use: bool,
     has_history: bool,
-}
-
-/// Whether the node's readiness waits for the firewall.
-#[derive(Clone, Copy)]
-enum Startup {
-    Joining,
-    WaitingSince(Instant),
-    Finished,
+    startup: Startup,
 }
 
 /// The firewall of this node. Until it is configured, it only watches for an object.
@@ -71,7 +60,6 @@ pub struct Firewall {
     view: watch::Sender<View>,
     /// Wakes the main loop when the firewall has been turned on or off.
     toggled: Notify,
-    startup: Mutex<Startup>,
     ssh_detector: tokio::sync::Mutex<SshDetector>,
     automatic_probation: watch::Sender<Option<String>>,
 }
@@ -89,25 +77,18 @@ impl Firewall {
             observer.kube.as_ref().map(|kube| kube.watch_client().with_agent_count(count_agents));
         let source = Arc::new(Source::new(&observer.config, api));
         let engine = Engine::open(observer.clone(), source.clone());
-        // An agent that restarts during an outage of the API server does not wait. A new node has reached it.
-        let can_read_objects = observer.config.firewall_file.is_some()
-            || observer.kube.as_ref().is_some_and(Kube::has_reached_configured_server);
         let firewall = Arc::new(Self {
             observer,
             source,
             status: Mutex::new(report::status(&engine)),
             view: watch::Sender::new(View {
                 summary: engine.replica.summarize(),
+                startup: engine.startup,
                 ..View::default()
             }),
             engine: Arc::new(engine.into()),
             dataplane,
             toggled: Notify::new(),
-            startup: Mutex::new(if can_read_objects {
-                Startup::Joining
-            } else {
-                Startup::Finished
-            }),
             ssh_detector: SshDetector::default().into(),
             automatic_probation: watch::Sender::default(),
         });
@@ -211,7 +192,8 @@ impl Firewall {
             summary: replica.summarize(),
             must_catch_up: has_joined && replica.must_catch_up(),
             is_in_use: status.is_some(),
-            has_history: !replica.state.history.is_empty(),
+            has_history: !replica.state.history.list_replaced().is_empty(),
+            startup: engine.startup,
         };
         self.publish_status(status);
         let has_toggled = {
@@ -224,12 +206,6 @@ impl Firewall {
         }
         let probation = replica.state.automatic_probation().filter(|_| engine.error.is_none());
         self.automatic_probation.send_if_modified(|old| replace(old, probation));
-        let mut startup = lock(&self.startup);
-        match *startup {
-            _ if !engine.is_starting() => *startup = Startup::Finished,
-            Startup::Joining if has_joined => *startup = Startup::WaitingSince(Instant::now()),
-            _ => {}
-        }
     }
 
     fn publish_status(&self, status: Option<FirewallStatus>) {
@@ -252,16 +228,7 @@ impl Firewall {
 
     /// Returns true while a node without rules is still finding out whether it must have some.
     pub fn is_starting(&self) -> bool {
-        let limit = if self.view.borrow().is_in_use {
-            MAX_READINESS_DELAY
-        } else {
-            MAX_IDLE_READINESS_DELAY
-        };
-        let mut startup = lock(&self.startup);
-        if matches!(*startup, Startup::WaitingSince(start) if start.elapsed() >= limit) {
-            *startup = Startup::Finished;
-        }
-        !matches!(*startup, Startup::Finished)
+        self.view.borrow().startup.delays_readiness(Instant::now())
     }
 
     /// Returns the firewall's section of `agent status`, or `None` if no node has a firewall.
@@ -278,8 +245,12 @@ impl Firewall {
         self.with_engine(Engine::flows).await.unwrap_or_default()
     }
 
-    /// Executes this node's part of a command.
-    pub async fn execute(self: &Arc<Self>, command: Command) -> Result<Response> {
+    /// Executes this node's part of a command. `translated` are the ports that have no socket.
+    pub async fn execute(
+        self: &Arc<Self>,
+        command: Command,
+        translated: Vec<Listener>,
+    ) -> Result<Response> {
         match command {
             Command::Status => return Ok(Response::Status(self.status())),
             Command::Review(_) | Command::ReportUsage => {
@@ -288,13 +259,13 @@ impl Firewall {
             }
             _ => {}
         }
-        self.with_engine(|engine| commands::execute(engine, command)).await?
+        self.with_engine(|engine| commands::execute(engine, command, translated)).await?
     }
 
     /// Reads the objects again, and learns the other members' addresses.
     async fn refresh(self: &Arc<Self>) -> Result<()> {
         self.source.refresh().await?;
-        self.change(|engine| engine.is_report_wanted = true).await;
+        self.change(Engine::request_report).await;
         self.exchange_with_neighbors().await;
         let mut views = self.view.subscribe();
         let _ = timeout(CATCH_UP_TIMEOUT, views.wait_for(|view| !view.must_catch_up)).await;

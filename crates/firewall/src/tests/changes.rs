@@ -78,7 +78,7 @@ fn the_digest_of_a_version_is_frozen() {
 }
 
 #[test]
-fn a_deleted_version_returns_for_a_day_and_then_leaves_nothing() {
+fn a_deleted_version_returns_for_a_day_and_then_leaves_only_its_name() {
     let objects = json!({"a": admins(&[1])});
     for (pause_ms, returns) in [(UNDO_PERIOD_MS - 10, true), (UNDO_PERIOD_MS, false)] {
         let mut node = Node::enforcing(&objects);
@@ -86,7 +86,7 @@ fn a_deleted_version_returns_for_a_day_and_then_leaves_nothing() {
         assert!(node.put(&json!({})).is_off());
         node.now_ms += pause_ms;
         assert_eq!(node.put(&objects).is_enforcing(), returns);
-        assert_eq!(node.state.history == History::default(), !returns);
+        assert_eq!(node.state.history.specs().is_empty(), !returns);
     }
 }
 
@@ -126,11 +126,32 @@ fn a_waiting_or_invalid_object_does_not_hold_up_another() {
 }
 
 #[test]
-fn a_recreated_object_falls_back_only_to_a_version_that_admits_its_administrators() {
+fn a_recreated_object_admits_its_previous_and_its_new_administrators() {
     let mut node = Node::enforcing(&json!({"a": admins(&[1, 2])}));
     node.put(&json!({}));
-    assert!(node.put(&json!({"a": admins(&[3])})).is_off());
+    assert_eq!(node.put(&json!({"a": admins(&[3])})), parse(admins(&[1, 2, 3])));
+    assert_eq!(*node.restarted().state.in_force(), parse(admins(&[1, 2, 3])));
     assert_eq!(node.put(&json!({"a": admins(&[1])})), parse(admins(&[1, 2])));
+    assert!(node.put(&json!({})).is_off());
+}
+
+#[test]
+fn additions_stay_in_force_during_the_probation_of_another_object() {
+    let mut node = Node::enforcing(&json!({"a": admins(&[1]), "b": allow(&[80])}));
+    node.put(&json!({"a": admins(&[2]), "b": {}}));
+    node.state.start_automatic_probation(Instant::now());
+    assert_eq!(*node.state.in_force(), parse(admins(&[1, 2])));
+    node.state.confirm(Instant::now(), node.now_ms);
+    assert_eq!(*node.state.in_force(), parse(admins(&[1, 2])));
+}
+
+#[test]
+fn a_waiting_change_does_not_drop_a_source_restriction() {
+    let restricted =
+        json!({"adminFrom": ["10.0.0.1"], "allow": [{"ports": [5432], "from": ["10.0.0.1"]}]});
+    let mut node = Node::enforcing(&json!({"a": restricted}));
+    let mistake = json!({"adminFrom": ["10.0.0.2"], "allow": [{"ports": [5432]}]});
+    assert_eq!(node.put(&json!({"a": mistake})), parse(restricted));
 }
 
 #[test]
@@ -261,13 +282,14 @@ fn a_host_adopts_the_file_of_another_only_if_it_is_new_or_makes_the_same_change(
     let (before, after) = (json!({"a": admins(&[1, 2])}), json!({"a": admins(&[1])}));
     let mut peer = Node::enforcing(&before);
     peer.apply(&after);
-    let own_history = Some(peer.state.history.recent().map(digest).collect());
+    let own_history = Some(peer.state.history.list_replaced());
     let report = Report { versions: peer.state.versions, own_history, ..Report::default() };
     let unrelated = Node::enforcing(&json!({"a": admins(&[3])}));
     for (host, admin) in [(Node::default(), 1), (Node::enforcing(&before), 1), (unrelated, 3)] {
         let mut replica = Replica::private("n1", host.state);
         replica.reports.insert("n2".to_owned(), report.clone());
-        assert_eq!(read(&mut replica, &after), parse(admins(&[admin])));
+        read(&mut replica, &after);
+        assert_eq!(replica.state.stored.confirmed, parse(admins(&[admin])));
     }
 }
 

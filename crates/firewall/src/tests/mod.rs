@@ -1,5 +1,6 @@
 mod changes;
 mod life_cycle;
+mod waiting_changes;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use crate::rules::{Loss, Rules};
 use crate::source::parse_file;
 use crate::spec::{self, Documents};
 use crate::usage::Usage;
-use crate::{UsageReport, suggest};
+use crate::{Listener, UsageReport, suggest};
 
 const NO_PORTS: &BTreeSet<u16> = &BTreeSet::new();
 const EVERYONE: [&str; 2] = ["0.0.0.0/0", "::/0"];
@@ -189,7 +190,12 @@ fn a_suggestion_lists_what_listens_and_names_its_sources() {
     let mut node = UsageReport { ssh_ports: [2222].into(), ..UsageReport::default() };
     node.bridges = ["br-apps", "no+name"].map(str::to_owned).into();
     for port in [25, 443, 2222, 30080] {
-        node.add_listener("tcp", port, "first\nsecond".to_owned());
+        node.listeners.insert(Listener {
+            protocol: 6,
+            port,
+            address: None,
+            owner: "first\nsecond".to_owned(),
+        });
     }
     let (cluster, host) = (Cluster::default(), host());
     node.usage.record(syn(1, 443), &Filter::new(&Rules::default(), &cluster, &host));

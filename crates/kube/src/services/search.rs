@@ -74,14 +74,37 @@ impl FoundService {
     }
 }
 
+/// A port through which clients outside the cluster reach a Service.
+#[derive(Debug, Clone)]
+pub struct ExternalPort {
+    /// A LoadBalancer IP or an external IP. `None` for a NodePort.
+    pub address: Option<IpAddr>,
+    /// The port to which clients connect.
+    pub port: u16,
+    /// The protocol's name in Kubernetes.
+    pub protocol: String,
+    /// `namespace/name`.
+    pub service: String,
+}
+
 impl Kube {
-    /// Returns each NodePort, with its protocol and the `namespace/name` of its Service.
-    pub async fn list_node_ports(&self) -> Result<Vec<(u16, String, String)>, KubeError> {
+    /// Returns the external ports of all Services.
+    pub async fn list_external_ports(&self) -> Result<Vec<ExternalPort>, KubeError> {
         let mut found = Vec::new();
         let visit = |service: Service| {
-            found.extend(service.spec.ports.iter().filter_map(|port| {
-                Some((port.node_port()?, port.protocol().to_owned(), service.metadata.key()))
-            }));
+            for port in &service.spec.ports {
+                let on_addresses =
+                    service.external_addresses().into_iter().map(|it| (Some(it), port.number()));
+                for (address, number) in on_addresses.chain([(None, port.node_port())]) {
+                    let (protocol, service) = (port.protocol().to_owned(), service.metadata.key());
+                    found.extend(number.map(|port| ExternalPort {
+                        address,
+                        port,
+                        protocol,
+                        service,
+                    }));
+                }
+            }
         };
         self.visit_services(visit).await?;
         Ok(found)

@@ -11,7 +11,8 @@ use weft_proto::api::firewall::FirewallMode;
 use weft_proto::api::flows::Flows;
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
 use weft_tests::services::held::HeldConnections;
-use weft_tests::{Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::services::service;
+use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
 use super::lab::*;
 use crate::diagnose::{run_agent, wait_for_output};
@@ -134,4 +135,26 @@ fn connections_that_are_older_than_conntrack_count_only_if_they_are_inbound() ->
     suggestion.assert_output(0, &["[5001]"])?;
     ensure!(suggestion.text.matches("# observed").count() == 1, "{}", suggestion.text);
     lab.enforce(json!({"allow": [{"ports": [5001]}]}))
+}
+
+#[test]
+fn the_idle_address_of_another_load_balancer_is_suggested_and_closing_it_is_reported() -> Result {
+    let lab = Lab::start_from(Cluster::builder().nodes(1).kubernetes().separate_api_address())?;
+    let spec = json!({"type": "LoadBalancer", "clusterIP": "10.96.0.50", "ports": [{"port": 443}]});
+    let mut object = service("ingress", &spec);
+    object["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.200"}]}});
+    lab.cluster.api()?.put(&object)?;
+    lab.put(json!({"allow": [{"ports": [443]}]}))?;
+    lab.expect("check", 0, &["closes port 443", "default/ingress", "`to: [192.0.2.200]`"])?;
+    let rule =
+        r#"    - {protocol: TCP, ports: [443], from: ["0.0.0.0/0", "::/0"], to: ["192.0.2.200"]}"#;
+    lab.expect("suggest", 0, &[rule])?;
+
+    lab.put(json!({"allow": [{"ports": [443], "to": ["192.0.2.0/24"]}]}))?;
+    for command in ["firewall check", "firewall suggest"] {
+        let output = run_agent(lab.node(1), command)?;
+        output.assert_output(0, &[])?;
+        ensure!(!output.text.contains("192.0.2.200"), "{}", output.text);
+    }
+    Ok(())
 }

@@ -112,3 +112,14 @@ fn a_missing_crd_is_a_problem_only_while_there_are_rules() -> Result {
     api.serve("weft.io", true);
     wait_healthy(lab.cluster.nodes())
 }
+
+#[test]
+fn the_status_names_a_node_whose_agent_has_not_joined() -> Result {
+    let lab = Lab::start_from(Cluster::builder().nodes(1).kubernetes().separate_api_address())?;
+    lab.enforce(json!({}))?;
+    lab.expect("status", 0, &["enforcing"])?;
+    let mut node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "late"}});
+    node["metadata"]["labels"] = json!({"kubernetes.io/os": "linux"});
+    lab.cluster.api()?.put(&node)?;
+    wait_for_output(lab.node(1), "firewall status", 1, &["late: this Node is open"]).map(drop)
+}
