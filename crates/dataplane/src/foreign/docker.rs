@@ -69,6 +69,8 @@ pub(crate) struct Host {
     pub has_networks: bool,
     /// The subnets in which the node has containers that use `docker_gwbridge`.
     pub subnets: Vec<IpNet>,
+    /// Whether the node has pods or containers that do not use `docker_gwbridge`.
+    pub has_routed_pods: bool,
 }
 
 impl Host {
@@ -80,7 +82,13 @@ impl Host {
             containers().flat_map(|pod| &pod.addresses).any(|it| subnet.contains(it))
         };
         let subnets = routed().map(|network| network.subnet).filter(has_container).collect();
-        Self { has_networks: routed().next().is_some(), subnets, ..Self::default() }
+        let has_routed_pods = intent.pods.values().any(|pod| !pod.is_confined);
+        Self {
+            has_networks: routed().next().is_some(),
+            subnets,
+            has_routed_pods,
+            ..Self::default()
+        }
     }
 }
 

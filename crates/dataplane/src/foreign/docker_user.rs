@@ -10,7 +10,7 @@ use weft_nftables::read::{Criterion, End, ParsedRule, Verdict};
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::names::{BRIDGE, DOCKER_GATEWAY_BRIDGE};
 
-use super::docker::USER_CHAIN;
+use super::docker::{Host, USER_CHAIN};
 
 /// Returns the rules of `DOCKER-USER`, and of the chains to which it jumps. `read_chain` returns one chain's rules.
 pub(super) fn read_rules<E>(
@@ -28,14 +28,14 @@ pub(super) fn read_rules<E>(
     Ok(all)
 }
 
-/// Returns true if the rule names containers in `subnets`, and is not limited to the traffic between them.
-/// Such a rule was probably meant for their egress traffic or published ports too. `ranges` are the pod
-/// CIDRs.
-fn misses_external_traffic(rule: &ParsedRule, subnets: &[IpNet], ranges: &[IpNet]) -> bool {
-    // A rule for a whole pod CIDR, or for a wider one, is not about one of Docker's networks.
+/// Returns true if the rule names containers, and is not limited to the traffic between them. Such a rule was
+/// probably meant for their egress traffic or published ports too. `ranges` are the pod CIDRs.
+fn misses_external_traffic(rule: &ParsedRule, host: &Host, ranges: &[IpNet]) -> bool {
+    // A rule for a whole pod CIDR may be meant for pods, and it works for those.
+    let is_for_pods = host.has_routed_pods || !is_blocking(rule);
     let names_containers = |net: IpNet| {
-        ranges.iter().any(|range| range.contains(&net) && *range != net)
-            && subnets.iter().any(|subnet| subnet.contains(&net) || net.contains(subnet))
+        ranges.iter().any(|range| range.contains(&net) && !(*range == net && is_for_pods))
+            && host.subnets.iter().any(|subnet| subnet.contains(&net) || net.contains(subnet))
     };
     let requires_container = |end: End| {
         rule.required().any(
@@ -43,22 +43,19 @@ fn misses_external_traffic(rule: &ParsedRule, subnets: &[IpNet], ranges: &[IpNet
         )
     };
     let is_internal = requires_container(End::Source) && requires_container(End::Destination)
-        || rule.interfaces().any(|interface| interface.name.starts_with(BRIDGE));
+        || rule.required().any(|it| matches!(it, Criterion::Interface(End::Destination, to) if to.name.starts_with(BRIDGE)));
     rule.verdict.is_some() && !is_internal && rule.networks().any(names_containers)
 }
 
+fn is_blocking(rule: &ParsedRule) -> bool {
+    matches!(rule.verdict, Some(Verdict::Drop | Verdict::Reject))
+}
+
 /// Returns a condition that names one ineffective rule, preferably one that drops or rejects. If there is
-/// none of that kind, the condition is only a note. `subnets` are the weft subnets of this host's containers
-/// that use `docker_gwbridge`, and `ranges` are the pod CIDRs.
-pub(super) fn check(
-    rules: &[ParsedRule],
-    subnets: &[IpNet],
-    ranges: &[IpNet],
-) -> Option<Condition> {
-    let missing = || rules.iter().filter(|rule| misses_external_traffic(rule, subnets, ranges));
-    let is_blocking =
-        |rule: &&ParsedRule| matches!(rule.verdict, Some(Verdict::Drop | Verdict::Reject));
-    let (rule, health, effect) = match missing().find(is_blocking) {
+/// none of that kind, the condition is only a note.
+pub(super) fn check(rules: &[ParsedRule], host: &Host, ranges: &[IpNet]) -> Option<Condition> {
+    let missing = || rules.iter().filter(|rule| misses_external_traffic(rule, host, ranges));
+    let (rule, health, effect) = match missing().find(|rule| is_blocking(rule)) {
         Some(rule) => (rule, Health::Degraded, "does not block"),
         None => (missing().next()?, Health::Ok, "does not apply to"),
     };
@@ -98,19 +95,21 @@ mod tests {
         ];
         let matches = criteria.map(|criterion| Match { criterion, negated: false }).into();
         let rule = ParsedRule { matches, verdict: Some(verdict), ..ParsedRule::default() };
-        check(&[rule], &[net("10.47.1.0/24")], &[net("10.32.0.0/12")]).map(|it| it.health)
+        let host = Host { subnets: vec![net("10.47.1.0/24")], ..Host::default() };
+        check(&[rule], &host, &[net("10.32.0.0/12")]).map(|it| it.health)
     }
 
     #[test]
     fn only_a_rule_for_the_external_traffic_of_containers_is_reported() {
         let lan = "192.168.0.0/16";
-        for source in ["10.47.1.0/24", "10.47.1.5/32", "10.47.0.0/16"] {
+        for source in ["10.47.1.0/24", "10.47.1.5/32", "10.47.0.0/16", "10.32.0.0/12"] {
             assert_eq!(check_rule(source, lan, "", Verdict::Reject), Some(Health::Degraded));
         }
         assert_eq!(check_rule(lan, "10.47.1.5/32", "", Verdict::Return), Some(Health::Ok));
-        for source in ["10.47.2.0/24", "10.32.0.0/12", "10.0.0.0/8"] {
+        for source in ["10.47.2.0/24", "10.0.0.0/8"] {
             assert_eq!(check_rule(source, lan, "", Verdict::Drop), None);
         }
+        assert_eq!(check_rule("10.32.0.0/12", lan, "", Verdict::Accept), None);
         assert_eq!(check_rule("10.47.1.5/32", "10.47.1.6/32", "", Verdict::Drop), None);
         assert_eq!(check_rule("0.0.0.0/0", "10.47.1.6/32", "weft", Verdict::Drop), None);
     }

@@ -476,7 +476,7 @@ pub(crate) fn check_docker_user_rules(
                 Ok::<_, NetlinkError>(table.chain_rules(chain).collect())
             })?);
         }
-        found.extend(docker_user::check(&all, &host.subnets, ranges));
+        found.extend(docker_user::check(&all, host, ranges));
     }
     Ok(found)
 }
