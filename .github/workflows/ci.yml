@@ -59,8 +59,9 @@ jobs:
         if: matrix.stage == 'checks' && github.ref_type != 'tag'
         run: bash .ci/run advisories
 
-  # Builds the kubectl plugin, the only binary that runs on macOS.
+  # Builds the kubectl plugin, the only binary that runs on macOS. For a tag, the release workflow does that.
   macos:
+    if: github.ref_type != 'tag'
     runs-on: macos-15
     timeout-minutes: 20
     permissions:

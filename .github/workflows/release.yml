@@ -66,9 +66,12 @@ jobs:
       - name: Check for advisories
         run: bash .ci/run advisories
 
-  # Builds the kubectl plugin, the only binary that runs on macOS.
+  # Builds the kubectl plugin, the only binary that runs on macOS. If this fails, the release lacks that plugin.
   macos:
     needs: plan
+    continue-on-error: true
+    outputs:
+      directory: ${{ steps.result.outputs.directory }}
     runs-on: macos-15
     timeout-minutes: 20
     permissions:
@@ -86,6 +89,9 @@ jobs:
           name: macos
           path: target/macos/
           if-no-files-found: error
+      - name: Offer the files to the build
+        id: result
+        run: echo directory=target/macos >>"$GITHUB_OUTPUT"
 
   build:
     needs: macos
@@ -100,6 +106,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        if: needs.macos.outputs.directory != ''
         with:
           name: macos
           path: target/macos
@@ -110,7 +117,7 @@ jobs:
           generate-run-shell: false
       - name: Build
         env:
-          MACOS_DIR: target/macos
+          MACOS_DIR: ${{ needs.macos.outputs.directory }}
           OWNER: ${{ github.repository_owner }}
           SOURCE: ${{ github.server_url }}/${{ github.repository }}
         run: |
