@@ -1,5 +1,6 @@
 //! The unmodified bundle: its kernel objects, and whether the verifier accepts its programs.
 
+use weft_bpf::gateway::Translation;
 use weft_bpf::{Config, build_bundle, load};
 use weft_netlink::codec::{attrs, text, u32_at};
 
@@ -93,4 +94,21 @@ fn the_first_packet_programs_load_on_linux_6_1_and_their_maps_fit_in_16_mib() {
         let (count, log) = (outcome.fds.map_or(0, |fds| fds.len()), outcome.verifier_log);
         assert!(count == 27 || count == 20 && kernel < [6, 6] || kernel < [6, 1], "{count}: {log}");
     });
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn the_programs_for_dockers_gateway_load_on_every_kernel() {
+    let translation = Translation {
+        first_address: [10, 47, 1, 2].into(),
+        second_address: [172, 18, 0, 2].into(),
+        overlay_address: [10, 32, 0, 1].into(),
+        first_mac: [2, 0, 0, 0, 0, 1],
+        second_mac: [2, 0, 0, 0, 0, 2],
+        bridge_mac: [2, 0, 0, 0, 0, 3],
+        veth: 2,
+        port: 3,
+        mtu: 1450,
+    };
+    translation.load().unwrap();
 }
