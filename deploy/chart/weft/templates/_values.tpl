@@ -21,7 +21,7 @@ off
 {{- $choices := dict "METRICS_ADDR" "ADDRESS:PORT" "STATUS_ADDR" "ADDRESS:PORT" "SERVICE_HEALTH_ADDR" "ADDRESS:PORT" -}}
 {{- $choices = merge $choices (dict "CANARY_SKIP" "all, or a list of paths" "MULTICAST" "all, or a list of namespaces" "POLICY_DNS_SERVERS" "a list of CIDRs" "NO_MASQUERADE_CIDRS" "a list of CIDRs") -}}
 {{- $choices = merge $choices (dict "FIXED_ADDRESS_RANGES" "a list of NAMESPACE=CIDR" "LOAD_BALANCER_RANGE" "FIRST-LAST, or nodes" "NODE_PORT_ADDRESSES" "auto, primary, all, or a list of CIDRs") -}}
-{{- $choices = merge $choices (dict "TAKEOVER_IGNORE_POLICIES" "a list of policy names") -}}
+{{- $choices = merge $choices (dict "TAKEOVER_IGNORE_POLICIES" "a list of policy names" "REPLACE_CNI_PLUGIN" "the type of a CNI plugin, such as cilium-cni") -}}
 {{- if hasKey $choices . }}{{ fail (printf "env.%s cannot be on or true: set it to %s" . (get $choices .)) }}{{ end -}}
 {{- ternary "on" "true" (eq . "TAKEOVER") -}}
 {{- end -}}

@@ -273,7 +273,7 @@ fn invalid_values_are_rejected_by_name() -> Result {
 /// YAML reads a bare `on` or `off` as a boolean. Neither may become a value that stops the agent.
 #[test]
 fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
-    const AMBIGUOUS: [&str; 12] = [
+    const AMBIGUOUS: [&str; 13] = [
         "CANARY_SKIP",
         "ENCRYPTION",
         "FIXED_ADDRESS_RANGES",
@@ -286,6 +286,7 @@ fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
         "NO_MASQUERADE_CIDRS",
         "LOAD_BALANCER_RANGE",
         "TAKEOVER_IGNORE_POLICIES",
+        "REPLACE_CNI_PLUGIN",
     ];
     let switches = VARS.iter().filter(|var| var.words.contains(&"off") || var.words.contains(&"1"));
     for (word, skipped, takeover) in
