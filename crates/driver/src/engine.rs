@@ -28,7 +28,7 @@ use weft_proto::names::DOCKER_GATEWAY_BRIDGE;
 
 use crate::directory::{Directory, NetworkTraits};
 use crate::driver::Driver;
-use crate::gateway_bridge::{self, BridgeOptions};
+use crate::gateway_bridge::{self, BridgeOptions, api_version};
 use crate::protocol::{DRIVER_NAME, PoolData};
 use crate::second_address::Trigger;
 use crate::state::Network;
@@ -89,10 +89,6 @@ async fn connect(host: &str) -> Result<Docker, DockerError> {
     Docker::connect_with_unix(host, API_TIMEOUT_SECS, API_DEFAULT_VERSION)?
         .negotiate_version()
         .await
-}
-
-pub(crate) fn api_version(docker: &Docker) -> (usize, usize) {
-    (docker.client_version().major_version, docker.client_version().minor_version)
 }
 
 /// What the events of one container ask for.

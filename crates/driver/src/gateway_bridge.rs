@@ -13,8 +13,6 @@ use weft_host::files;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::names::{DOCKER_GATEWAY_BRIDGE, DRIVER_CONDITION_FILE};
 
-use crate::engine::api_version;
-
 /// The options that make a bridge Docker's gateway bridge.
 const OWN_OPTIONS: [(&str, &str); 2] = [
     ("com.docker.network.bridge.name", DOCKER_GATEWAY_BRIDGE),
@@ -28,6 +26,10 @@ const REPLACE_HINT: &str = "stop the containers that `docker network inspect doc
                             `docker network rm docker_gwbridge`, and start them again";
 
 pub(crate) type BridgeOptions = HashMap<String, String>;
+
+pub(crate) fn api_version(docker: &Docker) -> (usize, usize) {
+    (docker.client_version().major_version, docker.client_version().minor_version)
+}
 
 pub(crate) fn exists() -> bool {
     nix::net::if_::if_nametoindex(DOCKER_GATEWAY_BRIDGE).is_ok()

@@ -15,27 +15,11 @@ use weft_proto::Family;
 use weft_proto::names::RT_PROTOCOL;
 use weft_resolver::{InterfaceKind, Namespace, list_interfaces};
 
-use super::{host, legacy};
+use super::host::{self, Interface};
 
 /// The metric of weft's default route. A default route that Docker or the container adds with metric 0 takes
 /// precedence.
 const DEFAULT_ROUTE_METRIC: u32 = 100;
-
-/// An interface of a container.
-pub(super) struct Interface {
-    pub link: Link,
-    /// The host-side veth.
-    pub peer: Link,
-    /// The IPv4 address, with the prefix length of its subnet.
-    pub address: IpNet,
-}
-
-impl Interface {
-    /// Returns the first host address of the subnet, which no container in a weft network has.
-    pub(super) fn gateway(&self) -> IpAddr {
-        self.address.hosts().next().unwrap_or(self.address.network())
-    }
-}
 
 /// The interfaces and default routes that were found in a container's namespace.
 #[derive(Default)]
@@ -51,6 +35,9 @@ pub(super) struct Observed {
     /// True if a default route uses the second interface.
     pub has_dockers_route: bool,
 }
+
+/// Finds the address that weft 0.3.0 has hidden, given the indexes of the interface and of the bridge.
+type FindAddress = fn(&mut Container, u32, u32) -> Result<Option<IpNet>>;
 
 pub(super) struct Container {
     pub namespace: Namespace,
@@ -78,15 +65,15 @@ impl Container {
         Ok(self.socket.query(&request, |it| Route::parse(it).filter(is_default))?)
     }
 
-    /// Reads the namespace. The first of `own_addresses` that is on an interface becomes the first address.
-    pub(super) fn observe(&mut self, own_addresses: &[IpAddr]) -> Result<Observed> {
+    /// Reads the namespace. The first of `own` that is on an interface becomes the first address.
+    pub(super) fn observe(&mut self, own: &[IpAddr], find_legacy: FindAddress) -> Result<Observed> {
         let (defaults, addresses) =
             (self.list_default_routes()?, list_addresses(&mut self.socket)?);
         let interfaces = list_interfaces(&self.namespace)?;
         let own_default = defaults.iter().find(|route| route.protocol == RT_PROTOCOL);
         let own_default_route = own_default.and_then(|route| route.link);
         let mut observed = Observed { own_default_route, ..Observed::default() };
-        let first = own_addresses.iter().find_map(|own| {
+        let first = own.iter().find_map(|own| {
             let (index, address) = addresses.iter().find(|(_, address)| address.addr() == *own)?;
             Some((interfaces.iter().find(|(_, link)| link.index == *index)?.1.clone(), *address))
         });
@@ -100,7 +87,7 @@ impl Container {
             let peer = host::read_link(link.peer)?;
             let visible = addresses.iter().find(|(index, _)| *index == link.index).map(|it| it.1);
             let hidden = host::read_record(&peer).map(|(second, _)| second);
-            let hidden = hidden.or(legacy::find_hidden_address(self, link.index, bridge)?);
+            let hidden = hidden.or(find_legacy(self, link.index, bridge)?);
             let Some(address) = hidden.or(visible) else { break };
             observed.second = Some(Interface { link, peer, address });
         }

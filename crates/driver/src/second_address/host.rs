@@ -17,12 +17,26 @@ use weft_netlink::uapi::*;
 use weft_proto::Family;
 use weft_proto::names::{DOCKER_GATEWAY_BRIDGE, DRIVER_RT_PROTOCOL, GATEWAY_FILTER_PRIORITY};
 
-use super::container::Interface;
-
 /// The prefix of the interface alias that records a translation on a container's port of `docker_gwbridge`.
 /// The second address and the gateway follow, as in `weft-gateway 172.18.0.3/16 10.47.2.1`.
 const RECORD_PREFIX: &str = "weft-gateway ";
 const FILTER_INFO: u32 = GATEWAY_FILTER_PRIORITY << 16 | ETH_P_ALL.to_be() as u32;
+
+/// An interface of a container.
+pub(super) struct Interface {
+    pub link: Link,
+    /// The host-side veth.
+    pub peer: Link,
+    /// The IPv4 address, with the prefix length of its subnet.
+    pub address: IpNet,
+}
+
+impl Interface {
+    /// Returns the first host address of the subnet, which no container in a weft network has.
+    pub(super) fn gateway(&self) -> IpAddr {
+        self.address.hosts().next().unwrap_or(self.address.network())
+    }
+}
 
 fn open() -> std::io::Result<NetlinkSocket> {
     NetlinkSocket::open_unbound(NETLINK_ROUTE)

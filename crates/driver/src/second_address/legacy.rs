@@ -18,7 +18,8 @@ use weft_nftables::read::{Scope, for_each_raw_rule};
 use weft_proto::Family;
 use weft_proto::names::RT_PROTOCOL;
 
-use super::container::{Container, Interface, list_addresses};
+use super::container::{Container, list_addresses};
+use super::host::Interface;
 
 /// The routing table whose default route leads through `docker_gwbridge`.
 const ROUTING_TABLE: u32 = 6784;

@@ -111,7 +111,7 @@ fn apply(
     own: &[IpAddr],
     trigger: Trigger,
 ) -> Result<()> {
-    let observed = container.observe(own)?;
+    let observed = container.observe(own, legacy::find_hidden_address)?;
     let Some(bridge) = &observed.bridge else {
         // Either the container is new, or a bridge network has replaced docker_gwbridge.
         *known = Known { may_translate: true, attached: None };
