@@ -202,7 +202,7 @@ pub(crate) fn hidden_clients(
     let ports = (!host.snat_clients.is_empty()).then(endpoints)?.ports;
     let (pod, clients) = host.snat_clients.iter().find(|(pod, _)| ports.contains_key(pod))?;
     let why = format!(
-        "the pod {pod} would reply to {} through another interface, so it sees those clients with this node's address",
+        "the pod {pod} might reply to {} through another interface, so it sees those clients with this node's address",
         join_first(clients.iter(), MAX_LOGGED_CHANGES)
     );
     Some(Problem::note(Reason::ClientIpHidden, &why))

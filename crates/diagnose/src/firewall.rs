@@ -39,7 +39,7 @@ pub(crate) async fn execute(
         match kube.list_external_ports().await {
             Ok(ports) => translated.extend(ports.into_iter().filter_map(describe_service_port)),
             Err(error) => {
-                warning = Some(format!("idle NodePorts and LoadBalancer IPs are missing: {error}"))
+                warning = Some(format!("idle NodePorts and LoadBalancer IPs are missing: {error}"));
             }
         }
     }
