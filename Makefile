@@ -17,7 +17,7 @@
 ##
 ## make image [ARCH=arm64]     build the container image, in target/image
 ## make push IMAGE=REGISTRY/weft   also push it, and set it in the manifests
-## make version NEW=0.3.0      set the version everywhere
+## make version NEW=0.4.0      set the version everywhere
 ## make release-check          run the suites of the release tier; resumes where it stopped
 ## make weekly-check           the same for the weekly tier, which takes many hours
 ## make release                build all release files, in target/release-VERSION
