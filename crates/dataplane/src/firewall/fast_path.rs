@@ -65,9 +65,12 @@ pub(super) fn add_rules(scope: &FastPathScope, ranges: &[IpNet], add: &mut AddRu
     }
     // A stray RST gets none of the labels of a reset. Conntrack has taken it for data, so the entry's
     // timeout may need a correction.
-    let stray = Rule::default().restore_hidden_reset(HiddenReset::Stray);
-    add("busy", stray.add_label(LABEL_BYPASSED).verdict(NFT_RETURN, None));
-    add("busy", Rule::default().restore_hidden_reset(HiddenReset::Genuine));
+    for stray in HiddenReset::Stray.restoring_rules() {
+        add("busy", stray.add_label(LABEL_BYPASSED).verdict(NFT_RETURN, None));
+    }
+    for genuine in HiddenReset::Genuine.restoring_rules() {
+        add("busy", genuine);
+    }
     add("busy", Rule::default().without_nat().goto("eligible"));
     if scope.queue.is_some() {
         // kube-proxy moves a UDP flow to another endpoint by deleting its conntrack entry, which the
@@ -140,7 +143,7 @@ pub(crate) fn check_support(nft: &mut NetlinkSocket) -> Result<(), &'static str>
     if !fib::supports_rule(nft, NFPROTO_INET, learn_rule()) {
         return Err("this kernel does not support conntrack marks or labels");
     }
-    let modifying = Rule::default().restore_hidden_reset(HiddenReset::Stray);
+    let [modifying, _] = HiddenReset::Stray.restoring_rules();
     match fib::probe_rule(nft, NFPROTO_INET, modifying) {
         Err(error) if error.errno == EPERM => Err("the node is in a user namespace"),
         _ => Ok(()),

@@ -30,6 +30,13 @@ pub enum HiddenReset {
 impl HiddenReset {
     /// The TCP window of a hidden RST.
     const WINDOW: u16 = 6784;
+
+    /// Returns the rules that match such a RST, with and without ACK, and undo the change. One rule could copy the
+    /// flags, but `nft` cannot parse that when it reloads a listed ruleset.
+    pub fn restoring_rules(self) -> [Rule; 2] {
+        [TCPHDR_RST, TCPHDR_RST | TCPHDR_ACK]
+            .map(|flags| Rule::default().restore_hidden_reset(self, flags))
+    }
 }
 
 impl Rule {
@@ -78,30 +85,35 @@ impl Rule {
     }
 
     /// Matches a RST that the fast path has made look like an ACK, and undoes that.
-    pub fn restore_hidden_reset(self, kind: HiddenReset) -> Self {
+    fn restore_hidden_reset(self, kind: HiddenReset, flags: u8) -> Self {
         let [window_high, window_low] = HiddenReset::WINDOW.to_be_bytes();
         self.l4proto(IPPROTO_TCP)
             .load_transport(TCP_WINDOW_OFFSET, 2)
             .equals(REG, &[window_high, window_low])
             .load_transport(TCP_URGENT_POINTER_OFFSET, 2)
-            .mask(REG, &[0xff, TCPHDR_FIN | TCPHDR_SYN | TCPHDR_RST])
-            .equals(REG, &[kind as u8, TCPHDR_RST])
+            .mask(REG, &[0xff, TCPHDR_FIN | TCPHDR_SYN | TCPHDR_RST | TCPHDR_ACK])
+            .equals(REG, &[kind as u8, flags])
             .load_transport(TCP_FLAGS_OFFSET, 1)
             .equals(REG, &[TCPHDR_ACK])
             .load_immediate(REG, &[0, 0])
             .write_tcp_word(TCP_WINDOW_OFFSET)
-            .restore_tcp_flags()
+            // As in `replace_tcp_flags`, two bytes are swapped, and the checksum stays the same.
+            .load_immediate(REG, &[0, flags])
+            .write_tcp_word(TCP_URGENT_POINTER_OFFSET)
+            .load_immediate(REG, &[flags])
+            .finish_restoring_flags()
     }
 
     /// Undoes [`Self::hide_syn`].
     pub fn restore_syn(self) -> Self {
-        self.l4proto(IPPROTO_TCP).restore_tcp_flags()
+        self.l4proto(IPPROTO_TCP)
+            .load_transport(TCP_URGENT_POINTER_OFFSET + 1, 1)
+            .finish_restoring_flags()
     }
 
-    /// Replaces the flag ACK with the flags that are saved in the urgent pointer.
-    fn restore_tcp_flags(self) -> Self {
-        self.load_transport(TCP_URGENT_POINTER_OFFSET + 1, 1)
-            .write_byte_without_checksum(TCP_FLAGS_OFFSET)
+    /// Replaces the flag ACK with the flags in `REG`, which must also be in the urgent pointer, and clears that.
+    fn finish_restoring_flags(self) -> Self {
+        self.write_byte_without_checksum(TCP_FLAGS_OFFSET)
             .load_immediate(REG, &[TCPHDR_ACK])
             .write_byte_without_checksum(TCP_URGENT_POINTER_OFFSET + 1)
             .load_immediate(REG, &[0, 0])
