@@ -15,6 +15,7 @@ pub mod fuzz;
 mod gateway_bridge;
 mod holds;
 mod inspection;
+mod links;
 mod logging;
 mod networks;
 mod options;
@@ -84,7 +85,14 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     resolver.close_inherited();
     let router = plugin::router(Arc::clone(&driver)).merge(podman_routes).merge(logging::router());
     tokio::spawn(reconcile::run(Arc::clone(&driver)));
-    tokio::spawn(engine::run(driver, options.docker_host));
+    tokio::spawn(engine::run(Arc::clone(&driver), options.docker_host));
+    tokio::spawn(async move {
+        if let Err(error) = links::follow(&driver).await {
+            tracing::warn!(
+                "containers that take their interface down will lose their gateway: {error}"
+            );
+        }
+    });
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "the driver is ready");
 
     let (stop, stopped) = oneshot::channel::<()>();

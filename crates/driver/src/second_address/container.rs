@@ -94,11 +94,14 @@ impl Container {
         Ok(observed)
     }
 
-    /// Adds a default route through the first interface, and a neighbor entry that maps its gateway to `mac`.
-    /// The host recognizes egress traffic by that destination MAC. Packets that the container routes through
-    /// another container, such as a VPN gateway, have a different MAC, and so do not reach the bridge.
-    pub(super) fn set_gateway(&mut self, first: &Interface, mac: Mac, mtu: u32) -> Result<()> {
-        self.run(&route::set_neighbor(first.link.index, first.gateway(), mac), &[])?;
+    /// Adds the gateway's neighbor entry. Its MAC distinguishes the packets for the gateway from those that the
+    /// container routes through another container, such as a VPN client.
+    pub(super) fn set_gateway_mac(&mut self, first: &Interface, mac: Mac) -> Result<()> {
+        self.run(&route::set_neighbor(first.link.index, first.gateway(), mac), &[])
+    }
+
+    /// Adds a default route through the gateway. `mtu` is that of the second interface.
+    pub(super) fn set_default_route(&mut self, first: &Interface, mtu: u32) -> Result<()> {
         let mut request = RouteSpec::new(IpNet::default())
             .set_via(first.link.index, first.gateway())
             .attr(RTA_PRIORITY, DEFAULT_ROUTE_METRIC);

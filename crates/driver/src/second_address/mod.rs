@@ -37,6 +37,8 @@ pub(crate) enum Trigger {
     Joining,
     /// The container's networks may have changed.
     Changed,
+    /// One of the container's weft interfaces has come up.
+    LinkUp,
     /// dockerd has exited. The second address must be put back, because a live restore finds a container's
     /// interfaces by their addresses.
     EngineExited,
@@ -111,6 +113,9 @@ fn apply(
     own: &[IpAddr],
     trigger: Trigger,
 ) -> Result<()> {
+    if trigger == Trigger::LinkUp && known.attached.is_none() {
+        return Ok(());
+    }
     let observed = container.observe(own, legacy::find_hidden_address)?;
     let Some(bridge) = &observed.bridge else {
         // Either the container is new, or a bridge network has replaced docker_gwbridge.
@@ -126,9 +131,10 @@ fn apply(
     let is_legacy = legacy::is_hidden(container)?;
     let is_hidden = is_legacy || host::read_record(&second.peer).is_some();
     if trigger == Trigger::EngineExited && is_hidden {
+        known.attached = None;
         return container.reveal_address(second);
     }
-    if trigger != Trigger::Changed {
+    if matches!(trigger, Trigger::Joining | Trigger::EngineExited) {
         return Ok(());
     }
     let has_moved = observed.own_default_route.is_some_and(|link| link != first.link.index);
@@ -146,10 +152,11 @@ fn apply(
         host::attach(&translation, second.address, first.gateway())?;
         known.attached = Some(translation);
     }
+    container.set_gateway_mac(first, bridge.mac)?;
     // Add weft's default route only in place of Docker's, or to move it to another interface. If the
     // container has deleted its default route, as a VPN client may, the route must not come back.
     if observed.has_dockers_route || has_moved {
-        container.set_gateway(first, bridge.mac, second.link.mtu)?;
+        container.set_default_route(first, second.link.mtu)?;
         legacy::remove(container)?;
     }
     container.hide_address(second)

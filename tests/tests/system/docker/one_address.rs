@@ -110,6 +110,22 @@ fn a_container_manages_its_own_firewall() -> Result {
 }
 
 #[test]
+fn a_container_restarts_its_interface_and_adds_its_default_route_again() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let _server = EchoServer::start(&cluster.underlay(), "outside")?;
+    let [host] = Host::start_all(&cluster)?;
+    host.create_network("app", "10.46.0.0/24", &[])?;
+    host.run("web", &["--network", "app", "-p", "8001:80"])?;
+    wait_one_address(&host, "web", "app")?;
+    // Starting another container leaves time for the events of the first, which would also add the entry.
+    host.run("db", &["--network", "app"])?;
+    let netns = host.container_netns("web")?;
+    netns.ip("link set eth0 down\nlink set eth0 up\nroute add default via 10.46.0.1\n")?;
+    expect_egress(&cluster, &netns)?;
+    wait_published(&cluster, 8001, "web")
+}
+
+#[test]
 fn datagrams_of_any_size_and_icmp_errors_are_translated() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let [host] = Host::start_all(&cluster)?;
