@@ -280,7 +280,7 @@ fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
         (
             "5.10.0-32",
             0,
-            "fast_path fast_path::nat:: first_packet encapsulate_program:: learn_program:: \
+            "fast_path first_packet encapsulate_program:: learn_program:: \
              decapsulate_program:: verifier_budget::",
         ),
         ("7.0.1", 1, "iptables_legacy"),
