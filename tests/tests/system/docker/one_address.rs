@@ -120,7 +120,8 @@ fn a_container_restarts_its_interface_and_adds_its_default_route_again() -> Resu
     // Starting another container leaves time for the events of the first, which would also add the entry.
     host.run("db", &["--network", "app"])?;
     let netns = host.container_netns("web")?;
-    netns.ip("link set eth0 down\nlink set eth0 up\nroute add default via 10.46.0.1\n")?;
+    let script = "ip link set eth0 down; ip link set eth0 up; ip route add default via 10.46.0.1";
+    netns.exec(&["sh", "-ec", script])?;
     expect_egress(&cluster, &netns)?;
     wait_published(&cluster, 8001, "web")
 }
