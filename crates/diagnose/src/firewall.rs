@@ -5,15 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::IteratorRandom;
-use tokio::time::timeout;
 use weft_firewall::{Command, Listener, Response};
 use weft_host::machine;
 use weft_kube::Kube;
 use weft_kube::services::search::ExternalPort;
 use weft_mesh::net::PeerNet;
-use weft_netlink::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
 use weft_overlay::connect::{CONNECT_TIMEOUT, Outcome, try_tcp};
-use weft_proto::api::PortMapping;
 use weft_proto::api::canary::{CheckState, PodPath};
 use weft_proto::api::firewall::FirewallMode;
 use weft_proto::wire::v1::NodeRecord;
@@ -23,7 +20,6 @@ use crate::{Diagnostics, Requester};
 /// Also precedes the first attempt, so that a running `firewall apply` can take over the probation.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const PEERS_PER_ATTEMPT: usize = 8;
 
 /// Executes this node's part of an `agent firewall` command.
@@ -33,16 +29,10 @@ pub(crate) async fn execute(
     requester: Requester,
 ) -> Result<Response, String> {
     let kube = diagnostics.kube.as_ref().filter(|_| requester == Requester::ThisNode);
-    let (mut translated, mut warning) = (list_host_ports(diagnostics), None);
-    // Services are the same on all nodes, so only one node lists them.
-    if let (Some(kube), Command::Review(_) | Command::ReportUsage) = (kube, &command) {
-        match kube.list_external_ports().await {
-            Ok(ports) => translated.extend(ports.into_iter().filter_map(describe_service_port)),
-            Err(error) => {
-                warning = Some(format!("idle NodePorts and LoadBalancer IPs are missing: {error}"));
-            }
-        }
-    }
+    let (translated, warning) = match command {
+        Command::Review(_) | Command::ReportUsage => list_translated_ports(diagnostics, kube).await,
+        _ => (Vec::new(), None),
+    };
     let is_status = matches!(command, Command::Status);
     let result = diagnostics.firewall.execute(command, translated).await;
     let mut response = result.map_err(|error| format!("{error:#}"))?;
@@ -62,35 +52,44 @@ pub(crate) async fn execute(
     Ok(response)
 }
 
-fn parse_protocol(name: &str) -> Option<u8> {
-    let known = [("tcp", IPPROTO_TCP), ("udp", IPPROTO_UDP), ("sctp", IPPROTO_SCTP)];
-    known.into_iter().find(|(it, _)| it.eq_ignore_ascii_case(name)).map(|(_, number)| number)
+/// Returns the host ports and the ports of Services, and a warning if the latter are missing. Services are the
+/// same on all nodes, so only the requester passes `kube`.
+async fn list_translated_ports(
+    diagnostics: &Diagnostics,
+    kube: Option<&Kube>,
+) -> (Vec<Listener>, Option<String>) {
+    let mut found = list_host_ports(diagnostics);
+    let Some(kube) = kube else { return (found, None) };
+    match kube.list_external_ports().await {
+        Ok(ports) => {
+            found.extend(ports.into_iter().filter_map(describe_service_port));
+            (found, None)
+        }
+        Err(error) => {
+            (found, Some(format!("idle NodePorts and LoadBalancer IPs are missing: {error}")))
+        }
+    }
 }
 
 fn list_host_ports(diagnostics: &Diagnostics) -> Vec<Listener> {
     let leases = diagnostics.ipam.leases();
     let mappings = leases.iter().flat_map(|lease| &lease.port_mappings);
     let reachable = mappings.filter(|it| it.host_ip.is_none_or(|ip| !ip.is_loopback()));
-    let describe = |mapping: &PortMapping| {
-        let (protocol, owner) = (parse_protocol(&mapping.protocol)?, "a host port".to_owned());
-        Some(Listener { protocol, port: mapping.host_port, address: None, owner })
-    };
-    reachable.filter_map(describe).collect()
+    reachable
+        .filter_map(|it| Listener::new(&it.protocol, it.host_port, None, "a host port".to_owned()))
+        .collect()
 }
 
 fn describe_service_port(
     ExternalPort { address, port, protocol, service }: ExternalPort,
 ) -> Option<Listener> {
     let kind = if address.is_some() { "external IP" } else { "NodePort" };
-    let owner = format!("the {kind} of {service}");
-    Some(Listener { protocol: parse_protocol(&protocol)?, port, address, owner })
+    Listener::new(&protocol, port, address, format!("the {kind} of {service}"))
 }
 
 /// Returns the Nodes that should run an agent, but are not members. Other conditions report an API outage.
 async fn list_unjoined_nodes(diagnostics: &Diagnostics, kube: &Kube) -> Vec<String> {
-    let Ok(Ok(mut nodes)) = timeout(NODE_LIST_TIMEOUT, kube.expected_nodes()).await else {
-        return Vec::new();
-    };
+    let mut nodes = kube.expected_nodes().await.unwrap_or_default();
     for (_, member) in diagnostics.consensus.ledger().members() {
         nodes.remove(&member.name);
     }

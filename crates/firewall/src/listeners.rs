@@ -21,6 +21,8 @@ use weft_nftables::read::{Criterion, End, ParsedRule, Scope, for_each_rule};
 use weft_proto::names::PROBE_PORT;
 use weft_proto::{Family, ports};
 
+use crate::spec::parse_protocol;
+
 /// The state column in `/proc/net` of a listening TCP socket, and of an unconnected UDP socket.
 const TCP_LISTEN: &str = "0A";
 const TCP_CLOSE: &str = "07";
@@ -43,6 +45,13 @@ pub struct Listener {
     pub address: Option<IpAddr>,
     /// Describes what is behind the port.
     pub owner: String,
+}
+
+impl Listener {
+    /// Describes a port that has no socket, such as a NodePort. Returns `None` for an unknown protocol.
+    pub fn new(protocol: &str, port: u16, address: Option<IpAddr>, owner: String) -> Option<Self> {
+        Some(Self { protocol: parse_protocol(&protocol.into()).ok()?, port, address, owner })
+    }
 }
 
 /// A socket that accepts clients on an address other than loopback.
