@@ -99,6 +99,11 @@ impl History {
         self.recent.iter().filter(|it| it.epoch == self.epoch).map(|it| &it.revision)
     }
 
+    /// Returns true while a replaced revision waits to expire.
+    pub(crate) fn has_replaced(&self) -> bool {
+        !self.recent.is_empty()
+    }
+
     /// Identifies all revisions that were replaced within the undo period.
     pub(crate) fn list_replaced(&self) -> Vec<Digest> {
         self.recent.iter().map(|it| digest(&it.revision)).collect()

@@ -107,8 +107,10 @@ impl Replica {
             }
         }
         let inputs = PlanInputs { history: self.state.history.digest(), admin_ports };
-        let has_decided = self.planned.as_ref() != Some(&inputs)
-            && self.update_state(&inputs.admin_ports, now_ms);
+        if self.planned.as_ref() == Some(&inputs) {
+            return false;
+        }
+        let has_decided = self.update_state(&inputs.admin_ports, now_ms);
         self.planned = Some(PlanInputs { history: self.state.history.digest(), ..inputs });
         has_decided
     }

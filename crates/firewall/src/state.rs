@@ -159,6 +159,9 @@ impl NodeState {
         catalog: &Catalog,
         node: &Selection,
     ) -> Option<Rules> {
+        if base == requested {
+            return None;
+        }
         let mut last = base.clone();
         // An object that was deleted or opened has its last enforced version in the history.
         for name in list_changes(base, requested) {

@@ -192,7 +192,7 @@ impl Firewall {
             summary: replica.summarize(),
             must_catch_up: has_joined && replica.must_catch_up(),
             is_in_use: status.is_some(),
-            has_history: !replica.state.history.list_replaced().is_empty(),
+            has_history: replica.state.history.has_replaced(),
             startup: engine.startup,
         };
         self.publish_status(status);
