@@ -57,7 +57,7 @@ struct Simulation {
 
 impl Simulation {
     /// Lets every node hear from the others, read the object, and pass an automatic probation.
-    fn settle(&mut self, rng: &mut StdRng) {
+    fn update_replicas(&mut self, rng: &mut StdRng) {
         let first = rng.random_range(0..NODES);
         for node in (first..first + 2 * NODES).map(|node| node % NODES) {
             self.now_ms += 100;
@@ -98,11 +98,11 @@ fn a_node_admits_the_sum_of_two_versions_and_always_the_confirmed_administrators
         let replicas = vec![Replica::shared("node", NodeState::default()); NODES];
         let mut cluster =
             Simulation { replicas, requested: random_spec(&mut rng), now_ms: UNDO_PERIOD_MS };
-        cluster.settle(&mut rng);
+        cluster.update_replicas(&mut rng);
         let mut applied = cluster.apply().unwrap();
         let (mut branches, mut events) = (vec![cluster.requested.clone()], Vec::new());
         let mut backup = (cluster.replicas[0].state.clone(), cluster.requested.clone());
-        cluster.settle(&mut rng);
+        cluster.update_replicas(&mut rng);
         for _ in 0..EVENTS_PER_SEED {
             let node = rng.random_range(0..NODES);
             events.push(match rng.random_range(0..9) {
@@ -135,7 +135,7 @@ fn a_node_admits_the_sum_of_two_versions_and_always_the_confirmed_administrators
                     Event::Restore
                 }
             });
-            cluster.settle(&mut rng);
+            cluster.update_replicas(&mut rng);
             let requested = scan(&parse(cluster.requested.clone()));
             for Replica { state, .. } in &cluster.replicas {
                 let open = scan(state.in_force());

@@ -114,11 +114,6 @@ impl Rule {
         self.payload(NFT_PAYLOAD_LL_HEADER, 0, 6, reg)
     }
 
-    /// Matches if the packet's route has this next hop.
-    pub fn next_hop(self, address: IpAddr) -> Self {
-        self.load_next_hop(Family::of(address)).equals(REG, &octets(address))
-    }
-
     /// Loads the index of the interface of the route to the destination into `reg`.
     pub fn load_route_oif_index(self, reg: u32) -> Self {
         self.expr("fib", |w| {
