@@ -318,10 +318,12 @@ fn undo_redo_and_finish(network: PreviousCni) -> Result<()> {
             })?;
             old.agents.clear();
         }
-        wait_until("the previous plugin's interfaces to be removed", WAIT_TIMEOUT, || {
-            let links = cluster.node(number).exec(&["ip", "-br", "link"])?;
-            Ok(["cni0", "flannel", "weave", "vethwe-"].iter().all(|name| !links.contains(name)))
-        })?;
+        // The agent removes the interfaces first, and this record last.
+        let record = cluster.node(number).spec().state_dir().join("takeover.json");
+        wait_until("the migration to be finished", WAIT_TIMEOUT, || Ok(!record.exists()))?;
+        let links = cluster.node(number).exec(&["ip", "-br", "link"])?;
+        let old_names = ["cni0", "flannel", "weave", "vethwe-"];
+        ensure!(old_names.iter().all(|name| !links.contains(name)), "interfaces remain: {links}");
     }
     cluster.wait_ready()?;
     std::thread::sleep(Duration::from_secs(1));
