@@ -215,7 +215,7 @@ fn commands_names_and_connections_work_as_on_a_bridge() -> Result {
     let mut weft = side("woven", "10.46", "802", vec![&one, &two]);
     bridge.create_networks("")?;
     weft.create_networks(BOTH_DRIVERS)?;
-    let mut existing = BTreeSet::new();
+    let (mut existing, mut linked) = (BTreeSet::new(), BTreeSet::new());
     let mut history =
         vec![format!("loopback: {binds_to_loopback}, live restore: {has_live_restore}")];
     for _ in 0..env::number("WEFT_STEPS").unwrap_or(DEFAULT_STEPS) {
@@ -228,12 +228,22 @@ fn commands_names_and_connections_work_as_on_a_bridge() -> Result {
             for container in 0..CONTAINER_COUNT {
                 bridge.refresh(container)?;
                 weft.refresh(container)?;
+                // After a live restore, Docker has lost a container's links until it restarts. weft keeps them.
+                if linked.contains(&container) && bridge.running.contains_key(&container) {
+                    let command = format!("docker restart -t 0 @{container}");
+                    bridge.run(container, &command)??;
+                    weft.run(container, &command)??;
+                    history.push(command);
+                }
             }
         }
         let container = rng.below(CONTAINER_COUNT);
         let command = random_command(&mut rng, container, !existing.insert(container));
         if command.starts_with("docker rm") {
             existing.remove(&container);
+            linked.remove(&container);
+        } else if command.contains("--link") {
+            linked.insert(container);
         }
         let is_start = command.starts_with("docker run") || command.starts_with("docker restart");
         let results = [bridge.run(container, &command)?, weft.run(container, &command)?];
