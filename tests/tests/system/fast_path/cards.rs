@@ -45,6 +45,8 @@ fn start_on_nics(pair: &[String]) -> Result<Cluster> {
     let mut cluster = builder.stopped().start()?;
     for (number, card) in (1..).zip(pair) {
         let node = cluster.node_mut(number);
+        // The VXLAN device has a receive queue for each CPU, so packets stay in order only on one CPU.
+        run_shell(&format!("echo 1 | tee /sys/class/net/{card}/queues/rx-*/rps_cpus >/dev/null"))?;
         run_shell(&format!("ip link set {card} name card netns {}", node.netns().name()))?;
         let address = node.plan.address;
         node.netns()
