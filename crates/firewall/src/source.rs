@@ -163,21 +163,16 @@ impl Source {
         let mut refreshes = self.refreshes.subscribe();
         loop {
             let number = *refreshes.borrow_and_update();
-            let (mut mirror, (sender, results)) =
-                (Mirror::default(), watch::channel(Listing::default()));
-            let apply = |update: Update<Object<Value, ObjectStatus>>| {
-                let failure = update.failure().map(classify_failure);
-                let documents =
-                    mirror.apply(update, |object| object).map(|all| self.split_objects(all));
-                if failure.is_some() || documents.is_some() {
-                    sender.send_if_modified(|listing| {
-                        let documents = documents.or_else(|| listing.documents.clone());
-                        replace(listing, Listing { documents, failure })
-                    });
-                }
+            let (sender, results) = watch::channel(Listing::default());
+            let publish = |result| {
+                let (documents, failure) = match result {
+                    Ok(all) => (Some(self.split_objects(all)), None),
+                    Err(failure) => (sender.borrow().documents.clone(), Some(failure)),
+                };
+                sender.send_if_modified(|old| replace(old, Listing { documents, failure }));
             };
             tokio::select! {
-                () = follow(api, COLLECTION_PATH, apply) => {}
+                () = follow(api, COLLECTION_PATH, |object| object, publish) => {}
                 () = self.publish_objects(results, number) => {}
                 _ = refreshes.changed() => {}
             }
@@ -224,9 +219,8 @@ impl Source {
         let (mut needs, mut refreshes) = (self.needs_nodes.subscribe(), self.refreshes.subscribe());
         loop {
             wait_for_demand(&mut needs, &mut refreshes).await;
-            let mut mirror = Mirror::default();
-            let apply = |update| {
-                if let Some(nodes) = mirror.apply(update, describe_node) {
+            let publish = |result| {
+                if let Ok(nodes) = result {
                     self.snapshot.send_if_modified(|snapshot| {
                         replace(&mut snapshot.nodes, Some(Arc::new(nodes)))
                     });
@@ -241,7 +235,7 @@ impl Source {
                 }
             };
             tokio::select! {
-                () = follow(api, "/api/v1/nodes", apply) => {}
+                () = follow(api, "/api/v1/nodes", describe_node, publish) => {}
                 () = demand_ended => {}
             }
             self.snapshot.send_modify(|snapshot| snapshot.nodes = None);
@@ -276,59 +270,42 @@ fn describe_node(node: AddressedNode) -> NodeInfo {
     NodeInfo { addresses: addresses.collect(), labels: node.metadata.labels }
 }
 
-async fn follow<T: Watched>(
+/// Watches a collection. Calls `publish` for each failure, and with all objects by name after a change or when
+/// the watch has recovered. Never publishes a partial list.
+async fn follow<Spec: Default, Status: Default, T: Clone + PartialEq>(
     api: &ObservedClient,
     path: &'static str,
-    mut apply: impl FnMut(Update<T>),
-) {
-    let (sender, mut updates) = mpsc::channel(1);
+    convert: fn(Object<Spec, Status>) -> T,
+    mut publish: impl FnMut(Result<BTreeMap<String, T>, ReadFailure>),
+) where
+    Object<Spec, Status>: Watched,
+{
+    let (sender, mut updates) = mpsc::channel::<Update<Object<Spec, Status>>>(1);
     let receive = async {
+        let (mut objects, mut progress) = (BTreeMap::new(), ListProgress::default());
+        // Whether the next complete state must be published, even if no object has changed.
+        let mut is_due = true;
         while let Some(update) = updates.recv().await {
-            apply(update);
+            if let Some(failure) = update.failure() {
+                publish(Err(classify_failure(failure)));
+            }
+            let is_partial =
+                matches!(update, Update::Begin(_) | Update::Items(_) | Update::Failed(_));
+            is_due |= is_partial;
+            for (name, object) in progress.changes(update, objects.keys(), |it| it.metadata.key()) {
+                let value = object.map(convert);
+                is_due |= objects.get(&name) != value.as_ref();
+                match value {
+                    Some(value) => objects.insert(name, value),
+                    None => objects.remove(&name),
+                };
+            }
+            if progress.has_completed && !is_partial && std::mem::take(&mut is_due) {
+                publish(Ok(objects.clone()));
+            }
         }
     };
-    tokio::join!(
-        list_and_watch(api.clone(), Collection::paged(path), sender, |update| update),
-        receive
-    );
-}
-
-/// The objects of a watch, by name.
-struct Mirror<T> {
-    objects: BTreeMap<String, T>,
-    progress: ListProgress,
-    /// Whether the next complete state must be published, even if no object has changed.
-    is_due: bool,
-}
-
-impl<T> Default for Mirror<T> {
-    fn default() -> Self {
-        Self { objects: BTreeMap::new(), progress: ListProgress::default(), is_due: true }
-    }
-}
-
-impl<T: Clone + PartialEq> Mirror<T> {
-    /// Returns all objects after a change, or when the watch has recovered. Never returns a partial list.
-    fn apply<Spec: Default, Status: Default>(
-        &mut self,
-        update: Update<Object<Spec, Status>>,
-        convert: fn(Object<Spec, Status>) -> T,
-    ) -> Option<BTreeMap<String, T>> {
-        let is_partial = matches!(update, Update::Begin(_) | Update::Items(_) | Update::Failed(_));
-        self.is_due |= is_partial;
-        for (name, object) in
-            self.progress.changes(update, self.objects.keys(), |object| object.metadata.key())
-        {
-            let value = object.map(convert);
-            self.is_due |= self.objects.get(&name) != value.as_ref();
-            match value {
-                Some(value) => self.objects.insert(name, value),
-                None => self.objects.remove(&name),
-            };
-        }
-        let is_complete = self.progress.has_completed && !is_partial;
-        (is_complete && std::mem::take(&mut self.is_due)).then(|| self.objects.clone())
-    }
+    tokio::join!(list_and_watch(api.clone(), Collection::paged(path), sender, |it| it), receive);
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>> {
