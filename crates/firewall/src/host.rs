@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use weft_netlink::route::{self, Address, Link, Mac};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::RTM_GETADDR;
-use weft_nftables::batch::ignore_enoent;
 use weft_nftables::layout::tables::API_VIP;
 use weft_nftables::read::{Criterion, End, ParsedRule, Scope, for_each_rule};
 use weft_proto::Family;
@@ -165,9 +164,7 @@ fn read_api_vips() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
         let mut found = BTreeSet::new();
         for (family, table) in Family::ALL.into_iter().zip(API_VIP) {
             let scope = Scope::table(family.af_number(), table);
-            ignore_enoent(for_each_rule(socket, scope, |rule| {
-                found.extend(destination_of(&rule));
-            }))?;
+            for_each_rule(socket, scope, |rule| found.extend(destination_of(&rule)))?;
         }
         Ok(found)
     })

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,7 +16,6 @@ use tokio::time::timeout;
 use weft_host::machine::spawn_in;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
-use weft_nftables::batch::ignore_enoent;
 use weft_nftables::read::{Criterion, End, ParsedRule, Scope, for_each_rule};
 use weft_proto::names::PROBE_PORT;
 use weft_proto::{Family, ports};
@@ -128,7 +127,7 @@ pub(crate) fn read_listeners() -> Result<BTreeSet<Listener>, NetlinkError> {
     }
     NetlinkSocket::open(NETLINK_NETFILTER)?.retry_or_accept(|socket| {
         let scope = Scope::chain(Family::V4.af_number(), "nat", "DOCKER");
-        ignore_enoent(for_each_rule(socket, scope, |rule| found.extend(find_published_port(&rule))))
+        for_each_rule(socket, scope, |rule| found.extend(find_published_port(&rule)))
     })?;
     Ok(found)
 }
@@ -183,14 +182,8 @@ impl SshDetector {
     }
 }
 
-async fn has_ssh_banner(mut address: SocketAddr) -> bool {
-    if address.ip().is_unspecified() {
-        address.set_ip(if address.is_ipv4() {
-            Ipv4Addr::LOCALHOST.into()
-        } else {
-            Ipv6Addr::LOCALHOST.into()
-        });
-    }
+/// Linux routes a connection to an unspecified address to the loopback address of the same family.
+async fn has_ssh_banner(address: SocketAddr) -> bool {
     let mut banner = [0; 4];
     let read = async { TcpStream::connect(address).await?.read_exact(&mut banner).await };
     matches!(timeout(BANNER_TIMEOUT, read).await, Ok(Ok(_))) && banner == *b"SSH-"
