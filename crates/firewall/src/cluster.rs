@@ -106,12 +106,7 @@ impl ClusterObserver {
 
     /// Returns the names of the nodes whose agent runs.
     pub(crate) fn list_running(&self) -> BTreeSet<String> {
-        let view = self.mesh.view();
-        view.members
-            .keys()
-            .filter(|node| view.is_alive(**node))
-            .map(|node| view.name_of(*node))
-            .collect()
+        self.mesh.view().live_names().into_keys().map(str::to_owned).collect()
     }
 
     /// Updates the parts of `cluster` that are known. Returns what must happen before all of them are.

@@ -47,7 +47,8 @@ pub(crate) fn publish(engine: &mut Engine, status: Option<&FirewallStatus>) {
     if engine.startup != Startup::Decided || !engine.is_reporting() {
         return;
     }
-    let (replica, state) = (&engine.replica, &engine.replica.state);
+    let replica = &mut engine.replica;
+    let state = &replica.state;
     let report = Report {
         updated_ms: 0,
         addresses: engine.host.source_addresses.clone(),
@@ -58,12 +59,7 @@ pub(crate) fn publish(engine: &mut Engine, status: Option<&FirewallStatus>) {
         is_watching: replica.is_shared && replica.snapshot().failure.is_none(),
         problem: status.and_then(|it| it.problem.clone()).map(|it| (it.reason, it.message)),
     };
-    members::publish(
-        &mut engine.replica.reports,
-        &engine.observer.config.node_name,
-        report,
-        now_ms(),
-    );
+    members::publish(&mut replica.reports, &replica.name, report, now_ms());
 }
 
 fn is_open(engine: &Engine) -> bool {

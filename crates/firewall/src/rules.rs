@@ -87,7 +87,7 @@ impl Grant {
 
 /// Replaces "all sources" with the CIDR of each IP family, so that both spellings compare as equal.
 fn spell_out(source: Option<IpNet>) -> Vec<Option<IpNet>> {
-    let everyone = || Family::ALL.map(|family| IpNet::new(family.unspecified(), 0).ok()).to_vec();
+    let everyone = || Family::ALL.map(|family| Some(family.default_route())).to_vec();
     source.map_or_else(everyone, |_| vec![source])
 }
 

@@ -35,17 +35,13 @@ impl Usage {
             port: packet.to.port(),
             is_admin_port: filter.is_for_admin_port(packet),
         };
-        self.add(server, packet.from);
-    }
-
-    fn add(&mut self, server: Server, client: IpAddr) {
         match self.servers.binary_search_by_key(&server, |(known, _)| *known) {
             Ok(index) if self.servers[index].1.len() > MAX_CLIENTS => {}
             Ok(index) => {
-                self.servers[index].1.insert(client);
+                self.servers[index].1.insert(packet.from);
             }
             Err(_) if self.servers.len() >= MAX_SERVERS => self.is_truncated = true,
-            Err(index) => self.servers.insert(index, (server, [client].into())),
+            Err(index) => self.servers.insert(index, (server, [packet.from].into())),
         }
     }
 
