@@ -66,7 +66,7 @@ pub(crate) struct History {
     /// Newest first.
     recent: Vec<RecentRevision>,
     specs: Specs,
-    /// Grows with each confirmation by an operator, which no undo may revert.
+    /// Increases when an operator confirms a change. Only revisions of the current epoch may return without probation.
     #[serde(default, skip_serializing_if = "is_zero")]
     epoch: u64,
 }
@@ -95,11 +95,11 @@ impl History {
     }
 
     /// Returns the revisions that may return without probation, newest first.
-    pub(crate) fn recent(&self) -> impl Iterator<Item = &Revision> {
+    pub(crate) fn undoable(&self) -> impl Iterator<Item = &Revision> {
         self.recent.iter().filter(|it| it.epoch == self.epoch).map(|it| &it.revision)
     }
 
-    /// Returns true while a replaced revision waits to expire.
+    /// Returns true while a replaced revision of any epoch waits to expire.
     pub(crate) fn has_replaced(&self) -> bool {
         !self.recent.is_empty()
     }
@@ -109,7 +109,7 @@ impl History {
         self.recent.iter().map(|it| digest(&it.revision)).collect()
     }
 
-    /// Ends the undo period of all earlier revisions.
+    /// Ends the undo period of all earlier revisions. The time makes the epoch win a merge, even if this node lags.
     pub(crate) fn start_epoch(&mut self, now_ms: u64) {
         self.epoch = now_ms.max(self.epoch.saturating_add(1));
     }

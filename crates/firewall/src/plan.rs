@@ -85,7 +85,7 @@ impl<'a> Planner<'a> {
         planner.read_documents(request.documents, &confirmed);
         planner.catalog.load(&confirmed, history.specs());
         if planner.plan.requested != confirmed {
-            history.recent().for_each(|revision| planner.catalog.load(revision, history.specs()));
+            history.undoable().for_each(|revision| planner.catalog.load(revision, history.specs()));
         }
         planner.nodes = request.nodes.iter().map(|labels| planner.catalog.select(labels)).collect();
         planner
@@ -162,7 +162,7 @@ impl<'a> Planner<'a> {
             self.nodes.iter().cloned().reduce(|all, node| &all & &node).unwrap_or_default();
         for (name, version) in &self.plan.requested {
             if !self.is_used(version) {
-                let revisions = self.history.recent().chain([&confirmed, &self.plan.requested]);
+                let revisions = self.history.undoable().chain([&confirmed, &self.plan.requested]);
                 let versions = revisions.filter_map(|revision| revision.get(name));
                 self.empty_pools.insert(versions.chain(&common).cloned().collect());
                 self.plan.unused.insert(name.clone());
@@ -176,7 +176,7 @@ impl<'a> Planner<'a> {
 
     /// Returns true if the object had this version, or did not exist, within the undo period.
     fn is_recent(&self, name: &str, version: Option<&Digest>) -> bool {
-        self.history.recent().any(|revision| revision.get(name) == version)
+        self.history.undoable().any(|revision| revision.get(name) == version)
     }
 
     /// Adds to `base` the requested changes that need at most `limit`. Some are only safe together, so it
@@ -218,7 +218,7 @@ impl<'a> Planner<'a> {
     fn find_least_loss(&self, base: &Revision, step: &Revision, node: &Selection) -> Loss {
         let new = self.catalog.add_up(step, node);
         let mut least = Loss::AdminAccess;
-        for old in [base].into_iter().chain(self.history.recent()) {
+        for old in [base].into_iter().chain(self.history.undoable()) {
             least = least.min(self.catalog.add_up(old, node).compare(&new, self.admin_ports));
             if least == Loss::Nothing {
                 break;

@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 /// How long the firewall may delay the readiness of a node that has joined.
-const MAX_DELAY: Duration = Duration::from_secs(30);
+const READINESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same limit while nothing indicates that the cluster has a firewall.
-const MAX_IDLE_DELAY: Duration = Duration::from_secs(5);
+const SHORT_READINESS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Until the last phase, the node does not know which rules it should have, and keeps those in the kernel.
+/// The startup phase. Before `Decided`, the agent does not know which rules apply, and leaves the table alone.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Startup {
     /// The node has no rules, and is not a member yet.
     Joining,
-    /// The node has no rules, and is not ready before the deadline.
+    /// The node has no rules, and is not ready until it knows them or the deadline passes.
     Waiting {
         since: Instant,
         deadline: Instant,
@@ -33,7 +33,7 @@ impl Startup {
         };
         Self::Waiting {
             since,
-            deadline: since + if is_in_use { MAX_DELAY } else { MAX_IDLE_DELAY },
+            deadline: since + if is_in_use { READINESS_TIMEOUT } else { SHORT_READINESS_TIMEOUT },
         }
     }
 
@@ -41,7 +41,7 @@ impl Startup {
         self == Self::Joining || matches!(self, Self::Waiting { deadline, .. } if now < deadline)
     }
 
-    /// A node that has lost its state may still have its table, which only `agent firewall off` overrides.
+    /// Until the rules are known, the table may be all that protects a node that has lost its state.
     pub(crate) fn may_remove_table(self, is_turned_off: bool) -> bool {
         self == Self::Decided || is_turned_off
     }
@@ -54,18 +54,20 @@ mod tests {
     #[test]
     fn a_new_node_waits_longer_once_it_knows_of_a_firewall() {
         let start = Instant::now();
-        assert!(Startup::Joining.delays_readiness(start + 2 * MAX_DELAY));
+        assert!(Startup::Joining.delays_readiness(start + 2 * READINESS_TIMEOUT));
         let idle = Startup::Joining.wait(false, start);
-        assert!(idle.delays_readiness(start) && !idle.delays_readiness(start + MAX_IDLE_DELAY));
-        let in_use = idle.wait(true, start + MAX_IDLE_DELAY / 2);
-        assert!(in_use.delays_readiness(start + MAX_IDLE_DELAY));
-        assert!(!in_use.delays_readiness(start + MAX_DELAY));
+        assert!(
+            idle.delays_readiness(start) && !idle.delays_readiness(start + SHORT_READINESS_TIMEOUT)
+        );
+        let in_use = idle.wait(true, start + SHORT_READINESS_TIMEOUT / 2);
+        assert!(in_use.delays_readiness(start + SHORT_READINESS_TIMEOUT));
+        assert!(!in_use.delays_readiness(start + READINESS_TIMEOUT));
     }
 
     #[test]
     fn a_ready_node_stays_ready() {
         let start = Instant::now();
-        let late = start + MAX_IDLE_DELAY;
+        let late = start + SHORT_READINESS_TIMEOUT;
         // An agent that cannot reach the API server starts as `Undecided`.
         for ready in [Startup::Joining.wait(false, start), Startup::Undecided, Startup::Decided] {
             assert!(!ready.wait(true, late).delays_readiness(late), "{ready:?}");

@@ -48,7 +48,7 @@ pub(crate) struct StoredRules {
     pub held: Option<(Digest, Hold)>,
     /// The ports that have lost their source restriction without the operator's consent.
     pub unrestricted: BTreeSet<String>,
-    /// Replaces `confirmed` while a change waits. See [`NodeState::find_sum`].
+    /// Replaces `confirmed` while a change waits. See [`NodeState::compute_sum`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sum: Option<Rules>,
 }
@@ -140,7 +140,7 @@ impl NodeState {
             let (mut rules, mut sum) = (self.stored.confirmed.clone(), None);
             if catalog.has_all(revision) {
                 rules = catalog.add_up(revision, &selection);
-                sum = self.find_sum(revision, &plan.requested, &catalog, &selection);
+                sum = self.compute_sum(revision, &plan.requested, &catalog, &selection);
             }
             Candidate { revision: revision.clone(), rules, sum }
         });
@@ -150,28 +150,29 @@ impl NodeState {
         self.set_plan(NodePlan { cluster: plan, automatic, requested, objects });
     }
 
-    /// Returns the sum of the last enforced and the requested rules, if `base` is not yet the `requested` revision.
-    /// So additions work at once, and only removals wait.
-    fn find_sum(
+    /// Returns the rules to enforce while a change waits: the union of the last enforced and the requested rules.
+    /// So additions work at once, and only removals wait. Returns `None` if the rules of `base` apply unchanged.
+    fn compute_sum(
         &self,
         base: &Revision,
         requested: &Revision,
         catalog: &Catalog,
-        node: &Selection,
+        selection: &Selection,
     ) -> Option<Rules> {
         if base == requested {
             return None;
         }
         let mut last = base.clone();
-        // An object that was deleted or opened has its last enforced version in the history.
+        // If an object was deleted or relaxed, take its strictest recent version, so that its return closes the node.
         for name in list_changes(base, requested) {
             let versions =
-                [base].into_iter().chain(self.history.recent()).filter_map(|it| it.get(&name));
+                [base].into_iter().chain(self.history.undoable()).filter_map(|it| it.get(&name));
             let strictest =
                 versions.min_by_key(|it| Reverse(catalog.rules(it).map(Rules::protection)));
             last.extend(strictest.map(|version| (name, version.clone())));
         }
-        let [base, last, requested] = [base, &last, requested].map(|it| catalog.add_up(it, node));
+        let [base, last, requested] =
+            [base, &last, requested].map(|it| catalog.add_up(it, selection));
         let old = match base.protection().cmp(&requested.protection()) {
             Ordering::Less => last,
             Ordering::Equal if base.list_dropped_restrictions(&requested).is_empty() => {
