@@ -73,13 +73,9 @@ pub struct Decision {
 pub(crate) fn execute(
     engine: &mut Engine,
     command: Command,
-    mut translated: Vec<Listener>,
+    translated: Vec<Listener>,
 ) -> Result<Response> {
     engine.reconcile();
-    for listener in &mut translated {
-        // Some load balancers use the addresses of the nodes.
-        listener.address.take_if(|address| engine.cluster.nodes.contains(address));
-    }
     match command {
         Command::Review(documents) => {
             return review(engine, &documents, &translated).map(Response::Review);
@@ -161,7 +157,10 @@ fn report_usage(engine: &mut Engine, translated: Vec<Listener>) -> Result<UsageR
     })?;
 
     let mut listeners = read_listeners()?;
-    listeners.extend(translated);
+    listeners.extend(translated.into_iter().map(|listener| Listener {
+        address: listener.address.filter(|address| !engine.cluster.nodes.contains(address)),
+        ..listener
+    }));
     let vxlan = (IPPROTO_UDP, engine.cluster.vxlan_port);
     listeners.retain(|it| !filter.covers(it) && (it.protocol, it.port) != vxlan);
     let mut bridges = engine.host.virtual_bridges.clone();

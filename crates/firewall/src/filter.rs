@@ -160,9 +160,12 @@ impl<'a> Filter<'a> {
     /// Returns true if the rules provide for some clients of this listener, or if it needs no rule.
     pub(crate) fn covers(&self, &Listener { protocol, port, address, .. }: &Listener) -> bool {
         let wanted = Grant::for_port(protocol, port, None);
-        let is_for_address = |grant: &&Grant| match address {
-            Some(address) => grant.to.is_some_and(|net| net.contains(&address)),
-            None => grant.to.is_none(),
+        // Some load balancers use the addresses of the nodes, or add theirs to an interface.
+        let is_on_node = address.is_none_or(|it| {
+            self.host.addresses.contains_key(&it) || self.cluster.nodes.contains(&it)
+        });
+        let is_for_address = |grant: &&Grant| {
+            grant.to.map_or(is_on_node, |net| address.is_some_and(|it| net.contains(&it)))
         };
         let hashed = self.hashed.get(&(protocol, port)).into_iter().flatten();
         hashed.chain(&self.unhashed).filter(is_for_address).any(|it| it.shares_port_with(&wanted))

@@ -158,3 +158,27 @@ fn the_idle_address_of_another_load_balancer_is_suggested_and_closing_it_is_repo
     }
     Ok(())
 }
+
+/// k3s's ServiceLB publishes the node's address, and kube-vip adds its address to an interface.
+#[test]
+fn an_external_ip_on_the_node_is_reported_exactly_if_its_port_has_no_rule() -> Result {
+    let lab = Lab::start_from(Cluster::builder().nodes(1).kubernetes().separate_api_address())?;
+    lab.node(1).netns().ip("address add 192.0.2.200/32 dev eth0\n")?;
+    let own = lab.node(1).plan.address.to_string();
+    for (name, address, port) in [("servicelb", own.as_str(), 81), ("kube-vip", "192.0.2.200", 82)]
+    {
+        let cluster_ip = format!("10.96.0.{port}");
+        let spec =
+            json!({"type": "LoadBalancer", "clusterIP": cluster_ip, "ports": [{"port": port}]});
+        let mut object = service(name, &spec);
+        object["status"] = json!({"loadBalancer": {"ingress": [{"ip": address}]}});
+        lab.cluster.api()?.put(&object)?;
+    }
+    for (open, closed) in [(81, 82), (82, 81)] {
+        lab.put(json!({"allow": [{"ports": [open]}]}))?;
+        let output = run_agent(lab.node(1), "firewall check")?;
+        output.assert_output(0, &[&format!("closes port {closed}")])?;
+        ensure!(!output.text.contains(&format!("closes port {open}")), "{}", output.text);
+    }
+    Ok(())
+}
