@@ -347,7 +347,7 @@ impl Explainer<'_> {
             return format!(
                 "let the traffic of {address} pass that chain, for example with the rules \
                  '{ip} saddr {address} accept', '{ip} daddr {address} accept' and \
-                 'ct original {ip} daddr {address} accept' at its top"
+                 'ct original {ip} daddr {address} accept' at its top, on every node that has it"
             );
         } else if has_interface(|event| &event.iif) {
             format!("iifname \"{BRIDGE}*\" accept")
