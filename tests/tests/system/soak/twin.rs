@@ -37,9 +37,9 @@ enum Fault {
 }
 
 /// Returns false for a change that selects packets by an address, which the twin's NAT makes differ, and
-/// for one that disables the conntrack entries that only the twin needs.
+/// for one that destroys the conntrack entries or the packet mark that only the twin needs.
 fn treats_both_alike(change: &HostChange) -> bool {
-    let selectors = ["addr ", " -s ", " -d ", " from ", " to ", "notrack"];
+    let selectors = ["addr ", " -s ", " -d ", " from ", " to ", "notrack", "mark set"];
     !selectors.iter().any(|selector| change.apply.contains(selector))
 }
 
