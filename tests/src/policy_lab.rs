@@ -2,6 +2,7 @@
 //! both an API object and a namespace attached by the real plugin.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -11,13 +12,14 @@ use serde_json::Value;
 use weft_lab::netns::Netns;
 use weft_lab::pods::{CniCall, IFNAME};
 use weft_lab::topology::PodPlan;
+use weft_nftables::layout::signals::POLICY_QUEUE;
 use weft_policy::state::Protocol;
 use weft_proto::api::PolicyStatus;
 
 use crate::apiserver::{self, ApiServer, objects};
 use crate::cluster::{Builder, Cluster};
 use crate::prober::{Cell, Expect, Prober};
-use crate::{Result, manifest, wait_until};
+use crate::{Result, WAIT_TIMEOUT, manifest, wait_until};
 
 /// Destination ports of the connectivity matrix.
 pub const PORTS: [u16; 2] = [80, 81];
@@ -343,6 +345,7 @@ impl PolicyLab {
             expectations.insert(*cell, expected(from, to, cell.protocol, cell.port));
         }
         let reached = self.prober.run(&cells, |cell| expectations[cell])?;
+        self.wait_packets_released()?;
         let mismatches = reached
             .iter()
             .filter(|(cell, reached)| match expectations[*cell] {
@@ -359,6 +362,24 @@ impl PolicyLab {
             })
             .collect();
         Ok((mismatches, cells.len()))
+    }
+
+    /// Waits until no node holds a packet of an unknown pod. The rules of a later step would judge it.
+    fn wait_packets_released(&self) -> Result {
+        let queue = POLICY_QUEUE.to_string();
+        // The columns are the queue's number, its reader, and its length.
+        let is_holding = |line: &str| {
+            let columns = Vec::from_iter(line.split_whitespace());
+            matches!(columns[..], [number, _, length, ..] if number == queue && length != "0")
+        };
+        for node in self.cluster.nodes() {
+            wait_until("the held packets to be released", WAIT_TIMEOUT, || {
+                // A kernel without queues lacks the file.
+                let read = || fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_queue");
+                Ok(!node.netns().run(read)?.unwrap_or_default().lines().any(is_holding))
+            })?;
+        }
+        Ok(())
     }
 
     /// Returns how the agents of the source and destination nodes explain a mismatch.
