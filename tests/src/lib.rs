@@ -22,6 +22,7 @@ pub mod env;
 pub mod fault_log;
 pub mod kubernetes;
 pub mod manifest;
+pub mod nft_counter;
 pub mod node;
 pub mod pinger;
 pub mod plot;

@@ -7,9 +7,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use serde_json::{Value, json};
+use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
+use weft_tests::nft_counter;
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::stream::SteadyStream;
 
@@ -30,9 +31,7 @@ fn put_pod(lab: &PolicyLab, number: u32) -> Result<()> {
 }
 
 fn slow_path_packets(lab: &PolicyLab) -> Result<u64> {
-    let listed = lab.cluster.node(NODE).exec(&["nft", "-j", "list counter ip bench seen"])?;
-    let listed: Value = serde_json::from_str(&listed)?;
-    listed["nftables"][1]["counter"]["packets"].as_u64().context("no counter")
+    Ok(nft_counter::read(&lab.cluster.node(NODE).netns(), "counter ip bench seen")?.packets)
 }
 
 pub(crate) fn run(arguments: &[String]) -> Result<()> {

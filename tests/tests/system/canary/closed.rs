@@ -3,9 +3,8 @@
 use anyhow::ensure;
 use weft_proto::api::{Health, Reason};
 use weft_tests::conditions::{wait_condition, wait_healthy, wait_no_condition};
-use weft_tests::{Cluster, Result};
+use weft_tests::{Cluster, Result, nft_counter};
 
-use super::cost::read_counter;
 use super::failures::{filter, wait_for_failure};
 use super::testbed::wait_verified;
 use crate::diagnose::wait_for_output;
@@ -23,7 +22,7 @@ fn a_closed_probe_port_is_a_note_even_if_it_has_been_open() -> Result {
         "{note:?}"
     );
     ensure!(node.status()?.health == Health::Ok);
-    let blocked = read_counter(&node.netns(), "table inet other")?;
+    let blocked = nft_counter::read(&node.netns(), "table inet other")?.packets;
     ensure!(blocked <= 10, "the firewall has blocked {blocked} packets");
     wait_for_output(node, "status", 0, &["closed: to-host"])?;
     wait_for_output(

@@ -2,21 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
-use weft_lab::netns::Netns;
-use weft_tests::Result;
+use anyhow::ensure;
+use weft_tests::{Result, nft_counter};
 
 use super::testbed::{DNS_IP, Testbed};
 
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(60);
 const CHANGE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns the packets of the first counter in an nftables object, such as `table inet other`.
-pub(super) fn read_counter(netns: &Netns, object: &str) -> Result<u64> {
-    let listing = netns.exec(&["nft", &format!("list {object}")])?;
-    let mut words = listing.split_whitespace().skip_while(|word| *word != "packets");
-    Ok(words.nth(1).with_context(|| format!("no counter in {listing}"))?.parse()?)
-}
 
 #[test]
 fn a_rule_change_every_second_causes_few_probes_of_dns_and_the_api_server() -> Result {
@@ -35,8 +27,10 @@ fn a_rule_change_every_second_causes_few_probes_of_dns_and_the_api_server() -> R
         std::thread::sleep(CHANGE_INTERVAL);
     }
     let netns = testbed.node().netns();
-    let (queries, connections) =
-        (read_counter(&netns, "chain ip count dns")?, read_counter(&netns, "chain ip count api")?);
+    let (queries, connections) = (
+        nft_counter::read(&netns, "chain ip count dns")?.packets,
+        nft_counter::read(&netns, "chain ip count api")?.packets,
+    );
     println!("in a minute: {queries} DNS queries, {connections} connections to the API server");
     ensure!((1..=15).contains(&queries) && (1..=20).contains(&connections));
     Ok(())

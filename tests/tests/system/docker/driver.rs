@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use weft_lab::netns::Netns;
 use weft_proto::api::NetworkInfo;
 use weft_tests::engines::{DOCKERD, DRIVER, Docker, Host, IMAGE, SiteDns};
-use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, nft_counter, wait_until};
 
 use crate::fast_path::wait_programs;
 use crate::networks::leases;
@@ -92,9 +92,7 @@ fn expect_fast_path(node: &Node, host: &Host, client: &str, to: SocketAddr) -> R
         stream.write_all(b"x")?;
         stream.read_exact(&mut [0])?;
     }
-    let text = node.exec(&["nft", "list counter inet count seen"])?;
-    let packets = text.split_whitespace().skip_while(|word| *word != "packets").nth(1);
-    let packets: u64 = packets.with_context(|| text.clone())?.parse()?;
+    let packets = nft_counter::read(&node.netns(), "counter inet count seen")?.packets;
     ensure!(packets < ROUND_TRIPS / 2, "{packets} packets took the slow path");
     node.exec(&["nft", "delete table inet count"])?;
     Ok(stream)

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use weft_lab::netns::Netns;
 use weft_proto::names::VXLAN_PORT;
-use weft_tests::{Cluster, Pod, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Pod, Result, WAIT_TIMEOUT, nft_counter, wait_until};
 
 use super::bulk::{
     NO_TUNNEL_SEGMENTATION, Role, addresses, can_decapsulate_gso, send_batches, send_stream,
@@ -16,9 +16,7 @@ const MIN_MARKED_BYTES: u64 = 1 << 20;
 
 /// Returns the bytes that the counter `name` of the table `marks` has seen.
 fn counted_bytes(netns: &Netns, name: &str) -> Result<u64> {
-    let listing = netns.exec(&["nft", &format!("list counter netdev marks {name}")])?;
-    let mut words = listing.split_whitespace().skip_while(|word| *word != "bytes");
-    Ok(words.nth(1).context("no counter")?.parse()?)
+    Ok(nft_counter::read(netns, &format!("counter netdev marks {name}"))?.bytes)
 }
 
 /// Replaces the table `marks` with one that has these rules on a device's hook.

@@ -36,7 +36,9 @@ use weft_lab::netns::Netns;
 use weft_lab::pods::{CniCall, Shim};
 use weft_tests::datagrams::Datagrams;
 use weft_tests::stream::{SteadyStream, bulk};
-use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, binaries, bpf_maps, wait_until};
+use weft_tests::{
+    Cluster, Node, Pod, Result, WAIT_TIMEOUT, binaries, bpf_maps, nft_counter, wait_until,
+};
 
 const PORT: u16 = 8080;
 const SERVICE_IP: &str = "10.96.0.10";
@@ -66,9 +68,7 @@ fn install_proxy_rules(node: &Node, server: IpAddr) -> Result {
 
 /// Returns the number of packets that [`install_proxy_rules`] has counted on the forward hook.
 fn slow_path_packets(node: &Node) -> Result<u64> {
-    let text = node.exec(&["nft", "list", "counter", "ip", "proxy", "seen"])?;
-    let packets = text.split_whitespace().skip_while(|word| *word != "packets").nth(1);
-    Ok(packets.with_context(|| text.clone())?.parse()?)
+    Ok(nft_counter::read(&node.netns(), "counter ip proxy seen")?.packets)
 }
 
 /// Starts a TCP echo server in `pod`.
@@ -310,10 +310,7 @@ pub(crate) fn install_forward_counters(node: &Node) -> Result {
 /// Returns the counter of [`install_forward_counters`] for the family of `address`.
 pub(crate) fn forwarded_packets(node: &Node, address: IpAddr) -> Result<u64> {
     let family = if address.is_ipv6() { "ip6" } else { "ip" };
-    let listed: serde_json::Value = serde_json::from_str(
-        &node.exec(&["nft", "-j", "list", "counter", family, "proxy", "seen"])?,
-    )?;
-    listed["nftables"][1]["counter"]["packets"].as_u64().context("no counter")
+    Ok(nft_counter::read(&node.netns(), &format!("counter {family} proxy seen"))?.packets)
 }
 
 /// Waits until the packets of `stream` to `address` bypass the counters of

@@ -11,7 +11,7 @@ use weft_proto::checksum::checksum;
 use weft_proto::id::NodeId;
 use weft_proto::names::{VNI, VXLAN, VXLAN_PORT, vxlan_mac};
 use weft_tests::stream::{SteadyStream, bulk};
-use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, nft_counter, wait_until};
 
 use super::observers::{bind_queue, open_capture_socket};
 use crate::detours::{drop_between, wait_detour};
@@ -144,10 +144,9 @@ fn count_at_hook(node: &Node, hook: &str, rule: &str, traffic: impl Fn() -> Resu
     let chain = format!("chain c {{ type filter hook {hook} priority 0; {rule} counter; }}");
     node.exec(&["nft", &format!("table inet count {{ {chain}; }}")])?;
     traffic()?;
-    let listing = node.exec(&["nft", "list table inet count"])?;
+    let counter = nft_counter::read(&node.netns(), "table inet count")?;
     node.exec(&["nft", "delete table inet count"])?;
-    let mut words = listing.split_whitespace().skip_while(|word| *word != "packets");
-    Ok(words.nth(1).context("no counter")?.parse()?)
+    Ok(counter.packets)
 }
 
 /// Sends each of [`PACKETS_PER_SAMPLE`] queries on a new flow, and verifies its response.

@@ -12,7 +12,7 @@ use weft_tests::apiserver::objects;
 use weft_tests::conditions::{wait_condition, wait_healthy, wait_no_condition};
 use weft_tests::services::echo::{Connection, ECHO_PORT, EchoServer, Transport};
 use weft_tests::services::held::HeldConnections;
-use weft_tests::{Pod, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Pod, Result, WAIT_TIMEOUT, nft_counter, wait_until};
 
 use super::forwarding::{add_distant_host, transfer};
 use super::lab::{ALL_NODES, Lab, VIP, resource, wait_ping};
@@ -140,14 +140,9 @@ fn no_first_packet_of_a_new_pod_leaves_with_another_address() -> Result {
         flows.iter().try_for_each(|socket| send(socket, b"??").map(drop))?;
         pod.detach()?;
     }
-    let count = |name| -> Result<Value> {
-        let listing: Value = serde_json::from_str(&lab.outside().exec(&[
-            "nft",
-            "-j",
-            "list counter ip seen",
-            name,
-        ])?)?;
-        Ok(listing["nftables"][1]["counter"]["packets"].clone())
+    let count = |name: &str| -> Result<usize> {
+        let counter = nft_counter::read(&lab.outside(), &format!("counter ip seen {name}"))?;
+        Ok(counter.packets.try_into()?)
     };
     wait_until("all retransmissions to arrive with the egress IP", WAIT_TIMEOUT, || {
         let arrived = count("retransmitted")?;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use weft_tests::dns_client::DnsClient;
-use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Node, Result, WAIT_TIMEOUT, nft_counter, wait_until};
 
 use super::setup::{Driver, attach, records, resolve, wait_name};
 use crate::networks::{create, lease, release};
@@ -24,9 +24,7 @@ fn anonymous_memory_mib(pid: impl std::fmt::Display) -> Result<f64> {
 
 /// Returns the bytes that the node has received from the mesh, including IP headers and all other messages.
 fn mesh_bytes(node: &Node) -> Result<u64> {
-    let listing = node.exec(&["nft", "list counter inet bench mesh"])?;
-    let mut words = listing.split_whitespace().skip_while(|word| *word != "bytes");
-    Ok(words.nth(1).context("no counter")?.parse()?)
+    Ok(nft_counter::read(&node.netns(), "counter inet bench mesh")?.bytes)
 }
 
 /// Returns the time from the request for a lease until its name resolves, and likewise for its removal.
