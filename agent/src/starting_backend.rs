@@ -82,18 +82,7 @@ impl StartingServer {
         let closed = async {
             let _ = closed.await;
         };
-        let shared = Backends {
-            status: backend.clone(),
-            attachments: backend.clone(),
-            addresses: backend.clone(),
-            cluster: backend.clone(),
-            migration: migration::backend(backend.clone()),
-            diagnostics: backend.clone(),
-            networks: None,
-            services: None,
-            names: None,
-            observer: None,
-        };
+        let shared = Backends::required(&backend, migration::backend(backend.clone()));
         let server_task = spawn(weft_api::serve(port, socket, shared, options, closed));
         let events_task = backend.kube.clone().map(|kube| {
             let shared = Arc::clone(&backend);

@@ -55,22 +55,17 @@ pub struct Backends {
 }
 
 impl Backends {
-    /// Serves all routes, except those of the web UI, the service proxy and the names, from one value.
-    pub fn from_single<T>(backend: &Arc<T>) -> Self
+    /// Serves the migration's routes from `migration`, and the other required routes from `backend`.
+    pub fn required<T>(backend: &Arc<T>, migration: Arc<dyn MigrationBackend>) -> Self
     where
-        T: StatusBackend
-            + AttachmentBackend
-            + AddressBackend
-            + ClusterBackend
-            + MigrationBackend
-            + DiagnosticsBackend,
+        T: StatusBackend + AttachmentBackend + AddressBackend + ClusterBackend + DiagnosticsBackend,
     {
         Self {
             status: backend.clone(),
             attachments: backend.clone(),
             addresses: backend.clone(),
             cluster: backend.clone(),
-            migration: backend.clone(),
+            migration,
             diagnostics: backend.clone(),
             networks: None,
             services: None,

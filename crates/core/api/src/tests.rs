@@ -205,7 +205,7 @@ async fn unix_socket_accepts_more_connections_than_the_tcp_port() {
     tokio::spawn(serve(
         None,
         Some(listener),
-        Backends::from_single(&agent),
+        Backends::required(&agent, agent.clone()),
         options,
         std::future::pending(),
     ));

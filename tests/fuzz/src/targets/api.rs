@@ -127,7 +127,8 @@ async fn exchange(
         std::io::Result::Ok(())
     };
     let stop = async { drop(client_done.await) };
-    let backends = Backends { observer: Some(backend.clone()), ..Backends::from_single(&backend) };
+    let required = Backends::required(&backend, backend.clone());
+    let backends = Backends { observer: Some(backend.clone()), ..required };
     let serve = weft_api::serve(None, Some(listener), backends, options, stop);
     let (client, ()) = tokio::join!(client, serve);
     client.map(|()| response)

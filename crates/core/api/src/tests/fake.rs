@@ -380,7 +380,7 @@ impl Server {
         let stopped: Stop = Box::pin(async {
             let _ = stopped.await;
         });
-        let backend = Backends::from_single(&fake);
+        let backend = Backends::required(&fake, fake.clone());
         let task =
             tokio::spawn(serve(listener, backend, Limits::default(), stats.clone(), stopped));
         let token = Token::random().unwrap();
