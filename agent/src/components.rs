@@ -161,6 +161,7 @@ pub(crate) async fn open_leases(
     config: &Config,
     me: NodeId,
     ledger: &Ledger,
+    previous_cni: &PreviousCni,
 ) -> Result<(Arc<IpamService>, JournalContents)> {
     let (journal, mut contents) = Journal::open(&config.run_dir.join(names::LEASES_FILE))?;
     if contents.damaged > 0 {
@@ -174,7 +175,7 @@ pub(crate) async fn open_leases(
     if has_leave_marker(&config.state_dir) {
         ipam.set_leave_unsettled();
     }
-    for own in desired_addresses(config, &PreviousCni::read(config)) {
+    for own in desired_addresses(config, previous_cni) {
         ipam.reserve_for_node(own);
     }
     Ok((ipam, contents))

@@ -117,18 +117,9 @@ impl PreviousCni {
         self.0.as_ref().is_some_and(|record| record.may_use_port(port))
     }
 
-    /// Adopts the plugin's pods, and adds the task that continues the migration. Does nothing if
-    /// there is no previous plugin.
-    pub(crate) async fn adopt_pods(
-        &self,
-        migration: Migration,
-        tasks: &mut PendingTasks,
-    ) -> Result<()> {
-        let Some(record) = self.0.clone() else { return Ok(()) };
-        let migration = Arc::new(migration);
-        migration.adopt_at_startup(record.clone()).await?;
-        tasks.add(migration.run(record));
-        Ok(())
+    /// Returns the record that [`adopt_pods`] needs, if the plugin remains.
+    pub(crate) fn record(&self) -> Option<TakeoverRecord> {
+        self.0.clone()
     }
 
     /// Returns true if the plugin sets up new pods, because the migration is being undone.
@@ -142,6 +133,18 @@ impl PreviousCni {
         let record = self.0.clone()?;
         Some(Arc::new(move |config, text| weft_takeover::switch_cni_files(config, &record, text)))
     }
+}
+
+/// Adopts the previous plugin's pods, and adds the task that continues the migration.
+pub(crate) async fn adopt_pods(
+    migration: Migration,
+    record: TakeoverRecord,
+    tasks: &mut PendingTasks,
+) -> Result<()> {
+    let migration = Arc::new(migration);
+    migration.adopt_at_startup(record.clone()).await?;
+    tasks.add(migration.run(record));
+    Ok(())
 }
 
 /// Starts responding to other nodes' queries and requests about this node's migration.

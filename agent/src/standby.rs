@@ -30,7 +30,7 @@ use crate::components::{
     identity_guard, mesh_config, open_leases, serve_peer_queries, shut_down, start_consensus,
 };
 use crate::listeners::Listeners;
-use crate::migration;
+use crate::migration::{self, PreviousCni};
 use crate::starting_backend::{StartingBackend, StartingServer};
 
 /// Interval at which an agent in standby checks whether the previous CNI plugin still blocks its
@@ -177,7 +177,7 @@ async fn run_consensus(agent: &StartingBackend, session: u64) -> Result<()> {
     let consensus = start_consensus(config, mesh, session, BootstrapMode::Observer, false).await?;
     let _ = agent.consensus.set(consensus.clone());
     let ledger = consensus.ledger();
-    let (ipam, found) = open_leases(config, me, &ledger).await?;
+    let (ipam, found) = open_leases(config, me, &ledger, &PreviousCni::read(config)).await?;
     let guard = identity_guard(config, mesh, consensus, ipam, &ledger, &found);
     guard.suspend_until_verified(me);
     guard.run(|_| {}).await;

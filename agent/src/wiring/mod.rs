@@ -113,7 +113,8 @@ pub(crate) async fn wire(
 ) -> Result<Running> {
     let Components { config, mesh, consensus, .. } = components;
     let (me, ledger) = (mesh.me(), consensus.ledger());
-    let (ipam, journal_contents) = open_leases(&config, me, &ledger).await?;
+    let (ipam, journal_contents) =
+        open_leases(&config, me, &ledger, &components.previous_cni).await?;
     let mut wiring = Wiring {
         me,
         started: Instant::now(),

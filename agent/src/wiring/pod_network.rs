@@ -27,7 +27,7 @@ use super::Wiring;
 use crate::cluster_admin::ClusterAdmin;
 use crate::components::{desired_addresses, identity_guard};
 use crate::grow::RangeGrower;
-use crate::migration::Migration;
+use crate::migration::{Migration, adopt_pods};
 
 impl Wiring {
     pub(super) fn open_donations(&self) -> Result<Arc<Donations>> {
@@ -139,7 +139,7 @@ impl Wiring {
         journal: &JournalContents,
         donations: Arc<Donations>,
     ) -> Result<()> {
-        if self.previous_cni.remains() {
+        if let Some(record) = self.previous_cni.record() {
             let migration = Migration {
                 config: self.config.clone(),
                 me: self.me,
@@ -153,7 +153,7 @@ impl Wiring {
                 claims: pods.claims.clone(),
                 publisher: pods.publisher.clone(),
             };
-            self.previous_cni.adopt_pods(migration, &mut self.tasks).await?;
+            adopt_pods(migration, record, &mut self.tasks).await?;
         } else {
             let net = Arc::new(self.mesh.clone());
             self.tasks.add(Supplier::new(self.ipam.clone(), self.ledger_client.clone(), net).run());

@@ -11,11 +11,6 @@ impl Driver {
         self.config.previous_cni.is_some()
     }
 
-    /// Returns true during a migration, because an undo needs the pods' interfaces unchanged.
-    pub(super) fn must_not_add_qdiscs(&self) -> bool {
-        self.is_migrating()
-    }
-
     /// Removes the previous CNI plugin's objects from `observed`, so that they do not count as conflicts.
     pub(super) fn hide_previous_cni(&self, observed: &mut Observed) {
         if let Some(previous_cni) = &self.config.previous_cni {

@@ -100,7 +100,8 @@ impl Driver {
 
     /// Runs the periodic maintenance of the fast path.
     pub(crate) fn tick_fast_path(&mut self) -> Result<(), DataplaneError> {
-        let no_qdiscs = self.must_not_add_qdiscs();
+        // Undoing a migration needs the pods' interfaces unchanged.
+        let no_qdiscs = self.is_migrating();
         let Sockets { kernel, nft, .. } = &mut self.sockets;
         if !self.fast_path.tick(&mut kernel.raw, nft, &self.cache.observed, no_qdiscs) {
             return Ok(());

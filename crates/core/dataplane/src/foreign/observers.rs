@@ -15,7 +15,8 @@ use weft_proto::names::is_host_ifname;
 use super::iptables_legacy;
 
 /// Returns the ifindexes of the selected devices that have a capture of all protocols. A capture on
-/// "any" is not included, because it sees each packet at ingress, before the fast path does.
+/// "any" is not included, because it still sees each packet once: on the sending pod's veth, or
+/// encapsulated on the uplink.
 pub(crate) fn captured_devices(is_selected: impl Fn(u32) -> bool) -> BTreeSet<u32> {
     let read = |name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}"));
     let mut sockets = parse_packet_sockets(&read("packet").unwrap_or_default());
