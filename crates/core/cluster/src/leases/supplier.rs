@@ -314,26 +314,29 @@ impl Supplier {
                 reasons.push("timed out before the remaining nodes were asked".to_owned());
                 break;
             }
-            match self.request_donation(donor.node, family).await {
-                Ok(prefix) => {
+            let reason = match self.request_donation(donor.node, family).await {
+                Ok(v1::DonateReply::Given { prefix, .. }) => {
                     tracing::info!(%prefix, from = %view.name_of(donor.node), "received addresses from another node");
                     self.service.sync_with_ledger(&self.client.ledger());
                     return Ok(());
                 }
-                Err(why) => {
+                Ok(v1::DonateReply::Nothing { why }) => {
                     waiting |= why == DonateRefusal::PodsWaiting;
-                    reasons.push(format!("{}: {why}", view.name_of(donor.node)));
+                    why.to_string()
                 }
-            }
+                Err(error) => error,
+            };
+            reasons.push(format!("{}: {reason}", view.name_of(donor.node)));
         }
         Err((self.exhaustion_message(family, &view, &owners, &reasons), waiting))
     }
 
+    /// Returns the reply of `node`. If it gives addresses, first waits until the local ledger has that change.
     async fn request_donation(
         &self,
         node: NodeId,
         family: Family,
-    ) -> Result<ipnet::IpNet, DonateRefusal> {
+    ) -> Result<v1::DonateReply, String> {
         let request = Frame::new(&v1::Donate { ipv6: family.is_ipv6(), address: None })
             .map_err(|e| e.to_string())?;
         let response = self.net.call(node, request, DONATE_TIMEOUT).await;
@@ -343,13 +346,11 @@ impl Supplier {
             lock(&self.unresponsive).remove(&node);
         }
         let response = response.map_err(|e| e.to_string())?;
-        match response.decode::<v1::DonateReply>().map_err(|e| e.to_string())? {
-            v1::DonateReply::Given { prefix, index } => {
-                super::catch_up(self.client.as_ref(), index).await?;
-                Ok(prefix)
-            }
-            v1::DonateReply::Nothing { why } => Err(why),
+        let reply = response.decode::<v1::DonateReply>().map_err(|e| e.to_string())?;
+        if let v1::DonateReply::Given { index, .. } = reply {
+            super::catch_up(self.client.as_ref(), index).await?;
         }
+        Ok(reply)
     }
 
     fn exhaustion_message(
