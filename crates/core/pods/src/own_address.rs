@@ -129,7 +129,10 @@ fn hint_for(error: &BackendError, is_explicit: bool) -> &'static str {
         BackendError::Exhausted(_) => {
             "add a range with `agent grow`, or remove dead nodes with `agent rmpeer`"
         }
-        BackendError::Conflict(_) | BackendError::Held(_) | BackendError::BadRequest(_)
+        BackendError::Conflict(_)
+        | BackendError::Held(_)
+        | BackendError::HeldByPeer(_)
+        | BackendError::BadRequest(_)
             if is_explicit =>
         {
             "set EXPOSE_IP to a free address in the pod CIDR, or unset it (in a DaemonSet it \
@@ -164,7 +167,12 @@ mod tests {
         assert!(!grows(BackendError::NotReady(why()), false));
         assert!(!grows(BackendError::Internal(why()), false));
         assert!(hint_for(&BackendError::Internal(why()), true).contains("RUN_DIR"));
-        for error in [BackendError::Conflict, BackendError::Held, BackendError::BadRequest] {
+        for error in [
+            BackendError::Conflict,
+            BackendError::Held,
+            BackendError::HeldByPeer,
+            BackendError::BadRequest,
+        ] {
             let error = error(why());
             assert!(hint_for(&error, true).contains("EXPOSE_IP"));
             assert!(!hint_for(&error, false).contains("EXPOSE_IP"));
