@@ -78,7 +78,9 @@ fn capture_underlay(cluster: &Cluster, mark: &[u8]) -> Result<Tap> {
 }
 
 /// Stops a capture, and fails unless it has seen exactly the mesh and WireGuard.
-fn expect_only_encrypted(tap: Tap) -> Result {
+fn expect_only_encrypted(node: &Node, tap: Tap) -> Result {
+    // An idle mesh may send nothing during a short capture, so make `node` query its peers.
+    node.netns().run(|| node.spec().command().args(["status", "--all"]).output())??;
     let (kinds, marked) = tap.stop()?;
     ensure!(marked == 0, "{marked} frames in the clear");
     ensure!(
@@ -98,7 +100,7 @@ fn no_pod_traffic_is_readable_on_the_underlay() -> Result {
     bulk(&pods[0], &pods[1], 200_000)?;
     let fits = pods[0].ping_df(pods[2].address(), pods[0].mtu()?)?;
     ensure!(fits?, "a packet of the pod MTU must fit");
-    expect_only_encrypted(tap)
+    expect_only_encrypted(cluster.node(1), tap)
 }
 
 #[test]
@@ -116,7 +118,7 @@ fn a_named_network_is_encrypted_and_isolated() -> Result {
     networks::wait_reach(&client.netns, address)?;
     wait_all_reach(&pods, VM_TIMEOUT)?;
     ensure!(pods[2].ping(address)?.is_none(), "a pod reaches the network");
-    expect_only_encrypted(tap)
+    expect_only_encrypted(cluster.node(1), tap)
 }
 
 #[test]
