@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -17,6 +18,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
+use nix::sys::socket::{Shutdown, shutdown};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_proto::names::{bridge_mac, format_mac, host_ifname, pod_mac};
@@ -75,6 +77,9 @@ impl FakeAgent {
                     Err(_) => thread::sleep(Duration::from_micros(200)),
                 }
             }
+            // Closing does not free the port while another test's child process, which has not yet
+            // called exec, has a copy of the descriptor.
+            shutdown(listener.as_raw_fd(), Shutdown::Both).unwrap();
         });
         is_bound.recv().unwrap();
         Self { state, stop, thread: Some(thread) }

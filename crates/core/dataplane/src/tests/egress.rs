@@ -176,11 +176,13 @@ fn invalid_packets_never_leave_with_a_pod_address() {
     fixture.pods[1].sh(count);
     let zero_counters =
         |ns: &Ns| ns.sh("nft list table inet t").matches("counter packets 0 ").count();
+    // One listener serves all cases, because a closed one keeps its port while another test's child
+    // process has a copy of the descriptor.
+    let listener = fixture.outside.run(|| TcpListener::bind("[::]:4000").unwrap());
     for (server, reads_data) in
         [("192.0.2.254", false), ("192.0.2.254", true), ("2001:db8::254", false)]
     {
         let at = SocketAddr::new(ip(server), 4000);
-        let listener = fixture.outside.run(|| TcpListener::bind(at).unwrap());
         let client = fixture.pods[0].run(|| TcpStream::connect(at).unwrap());
         let (mut served, _) = listener.accept().unwrap();
         served.write_all(b"unread").unwrap();
