@@ -71,6 +71,9 @@ fn is_held_by_other_user(address: SocketAddr, error: &anyhow::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
+
+    use nix::sys::socket::{Shutdown, shutdown};
     use weft_config::{Config, Flags, MapEnv};
     use weft_testkit::TempDir;
     use weft_testkit::listen_as_user;
@@ -94,6 +97,10 @@ mod tests {
         let local = Listeners::open(&config).await.unwrap();
         assert!(local.port.is_none() && local.socket.is_some());
         assert!(Listeners::open(&config).await.is_err(), "an agent answers at the socket");
+        // A closed listener stays open while another test's child process has a copy of its descriptor.
+        for listener in [local.socket.as_ref().unwrap().as_raw_fd(), nobody_port.as_raw_fd()] {
+            shutdown(listener, Shutdown::Both).unwrap();
+        }
         drop((local, nobody_port));
         let local = Listeners::open(&config).await.unwrap();
         assert!(local.port.is_some() && local.socket.is_some());
