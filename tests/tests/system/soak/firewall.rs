@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -13,6 +14,9 @@ use weft_tests::{Cluster, Result, WAIT_TIMEOUT, wait_until};
 
 use crate::firewall::lab::{ADMIN, Lab, answers, apply_and_confirm, lose_state, wait_open};
 use crate::load_balancer::lab::resource;
+
+/// How long a node that starts without pods waits for the API server before it is ready.
+const MAX_HOLD: Duration = Duration::from_secs(60);
 
 struct Testbed {
     /// The stranger's connections, by node and port.
@@ -75,7 +79,8 @@ impl Testbed {
                     lose_state(self.lab.node(node))?;
                 }
                 self.lab.cluster.node_mut(node).start()?;
-                self.lab.cluster.node_mut(node).wait_ready(CONDITION_TIMEOUT)?;
+                let hold = if self.model.api == Api::Down { MAX_HOLD } else { Duration::ZERO };
+                self.lab.cluster.node_mut(node).wait_ready(hold + CONDITION_TIMEOUT)?;
             }
             Event::SetApi(Api::Down) => cluster.api()?.stop()?,
             Event::SetApi(Api::Forbidden) => {
