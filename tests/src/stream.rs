@@ -27,7 +27,8 @@ fn connect_pods(from: &Pod, to: &Pod) -> Result<(TcpStream, TcpStream)> {
 }
 
 /// Listens on `at` in `to` and connects from `from`, either directly or through the address `via`.
-fn connect_in(
+/// Returns the client's socket and the server's.
+pub fn connect_in(
     from: &Netns,
     to: &Netns,
     at: SocketAddr,

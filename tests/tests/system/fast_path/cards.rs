@@ -13,7 +13,8 @@ use super::bulk::{Role, addresses, send_batches, send_stream, set_offloads, wait
 use super::ecn::{Congestion, check_ecn};
 use super::first_packet::open_untracked_from;
 use super::underlay::{
-    UdpFlow, assert_no_bypass, assert_no_checksum_errors, wait_for_echoes, wait_vxlan_bypass,
+    TcpFlow, UdpFlow, assert_no_bypass, assert_no_checksum_errors, wait_for_echoes,
+    wait_vxlan_bypass,
 };
 use super::{forwarded_packets, install_forward_counters};
 
@@ -133,13 +134,8 @@ fn nics_carry_packets_that_bypass_the_vxlan_device() -> Result {
                 let what = format!("{driver}, offloads {offloads}, to {address}:");
                 let flow = UdpFlow::new(&pods[0], &pods[1], address)?;
                 wait_vxlan_bypass(node, &format!("{what} UDP"), || flow.exchange_small())?;
-                let stream = SteadyStream::start_in(
-                    &pods[0].netns(),
-                    &pods[1].netns(),
-                    (address, 0).into(),
-                )?;
-                wait_vxlan_bypass(node, &format!("{what} TCP"), || wait_for_echoes(&stream))?;
-                stream.stop()?;
+                let flow = TcpFlow::new(&pods[0], &pods[1], address)?;
+                wait_vxlan_bypass(node, &format!("{what} TCP"), || flow.exchange_small())?;
             }
         }
         check_bulk_with_each_offload(&cluster, &pods, "card").context(driver.clone())?;

@@ -3,14 +3,15 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 
 use anyhow::{Context, bail, ensure};
 use weft_lab::netns::Netns;
 use weft_proto::checksum::checksum;
 use weft_proto::id::NodeId;
 use weft_proto::names::{VNI, VXLAN, VXLAN_PORT, vxlan_mac};
-use weft_tests::stream::{SteadyStream, bulk};
+use weft_tests::stream::{SteadyStream, bulk, connect_in};
 use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, nft_counter, wait_until};
 
 use super::observers::{bind_queue, open_capture_socket};
@@ -63,6 +64,36 @@ impl UdpFlow {
 
     pub(super) fn exchange_small(&self) -> Result {
         self.exchange((0..900).step_by(7))
+    }
+}
+
+/// Both sockets of a TCP connection.
+pub(super) struct TcpFlow {
+    client: TcpStream,
+    server: TcpStream,
+}
+
+impl TcpFlow {
+    pub(super) fn new(from: &Pod, to: &Pod, address: IpAddr) -> Result<Self> {
+        let (client, server) = connect_in(&from.netns(), &to.netns(), (address, 0).into(), None)?;
+        [&client, &server].iter().try_for_each(|end| end.set_nodelay(true))?;
+        Ok(Self { client, server })
+    }
+
+    /// Sends small segments, and verifies that each is echoed unchanged.
+    ///
+    /// One thread drives both ends without sleeping. A packet passes through the VXLAN device every
+    /// 50 ms, so the share of such packets would grow with each wait for a busy CPU.
+    pub(super) fn exchange_small(&self) -> Result {
+        let (mut client, mut server, mut got) = (&self.client, &self.server, [0; 8]);
+        for sent in (0..PACKETS_PER_SAMPLE).map(u64::to_be_bytes) {
+            client.write_all(&sent)?;
+            server.read_exact(&mut got).context("the request was lost")?;
+            server.write_all(&got)?;
+            client.read_exact(&mut got).context("the reply was lost")?;
+            ensure!(got == sent, "{got:?} instead of {sent:?}");
+        }
+        Ok(())
     }
 }
 
@@ -120,10 +151,8 @@ fn small_packets_of_both_families_bypass_the_vxlan_device() -> Result {
             for address in server.result.addresses().iter().map(ipnet::IpNet::addr) {
                 let flow = UdpFlow::new(client, server, address)?;
                 wait_vxlan_bypass(node, &format!("UDP to {address}"), || flow.exchange_small())?;
-                let at = SocketAddr::new(address, 0);
-                let stream = SteadyStream::start_in(&client.netns(), &server.netns(), at)?;
-                wait_vxlan_bypass(node, &format!("TCP to {address}"), || wait_for_echoes(&stream))?;
-                stream.stop()?;
+                let flow = TcpFlow::new(client, server, address)?;
+                wait_vxlan_bypass(node, &format!("TCP to {address}"), || flow.exchange_small())?;
             }
             bulk(client, server, 4 << 20)?;
         }
@@ -328,8 +357,9 @@ fn a_tunnel_failure_is_detected_while_packets_bypass_the_device() -> Result {
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     let stream = SteadyStream::start(&pods[0], &pods[1])?;
+    let flow = TcpFlow::new(&pods[0], &pods[1], pods[1].address())?;
     for number in [1, 2] {
-        wait_vxlan_bypass(cluster.node(number), "a stream", || wait_for_echoes(&stream))?;
+        wait_vxlan_bypass(cluster.node(number), "TCP", || flow.exchange_small())?;
     }
     let peer = cluster.node(2).plan.address.to_string();
     wait_until("the tunnel to count as in use", WAIT_TIMEOUT, || {
