@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::libc::NETLINK_ROUTE;
 use tokio::sync::watch;
 use weft_cluster::consensus::ConsensusHandle;
 use weft_config::Config;
@@ -15,7 +14,7 @@ use weft_kube::protected::Protected;
 use weft_mesh::net::MeshView;
 use weft_netlink::route::{self, Address, Route};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{RTA_OIF, RTM_GETADDR};
+use weft_netlink::uapi::{NETLINK_ROUTE, RTA_OIF, RTM_GETADDR};
 use weft_overlay::addresses::OverlayAddresses;
 use weft_proto::Family;
 
@@ -117,7 +116,7 @@ fn with_kernel_state(mut protected: Protected, config: &Config) -> Protected {
 }
 
 fn read_kernel_state(protected: &mut Protected, config: &Config) -> Result<(), NetlinkError> {
-    let mut socket = NetlinkSocket::open(NETLINK_ROUTE as isize)?;
+    let mut socket = NetlinkSocket::open(NETLINK_ROUTE)?;
     let read_addresses =
         |socket: &mut NetlinkSocket| socket.query(&route::dump(RTM_GETADDR, None), Address::parse);
     let mut local = socket.retry_or_accept(read_addresses)?;

@@ -92,7 +92,7 @@ impl Credentials {
 
     /// Returns a client configuration that presents this key and accepts any server.
     pub(crate) fn client_config(&self) -> Result<quinn::ClientConfig> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(weft_kube::crypto_provider());
         let certified = Arc::clone(&self.certified);
         let mut tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?

@@ -77,7 +77,7 @@ impl MitmProxy {
     /// Listens on `at` in `netns` and forwards each connection to `to`.
     pub fn start(netns: &Netns, at: SocketAddr, to: SocketAddr) -> Result<Self> {
         let credentials = Credentials::new()?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(weft_kube::crypto_provider());
         let certified = Arc::clone(&credentials.certified);
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?

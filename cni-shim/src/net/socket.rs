@@ -3,15 +3,15 @@
 use std::io;
 use std::mem::ManuallyDrop;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::errno::Errno;
 use weft_netlink::request::Request;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::NETLINK_ROUTE;
 use weft_proto::cni::{CniError, code};
 
 /// A request that the kernel rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what}: {errno}{}", .reason.as_ref().map(|r| format!(" ({r})")).unwrap_or_default())]
+#[error("{what}: {errno}{}", .reason.as_ref().map_or_default(|r| format!(" ({r})")))]
 pub(crate) struct KernelError {
     /// The operation and its object.
     pub what: String,

@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use std::fmt::Write;
 use std::path::Path;
 
-use aya_obj::btf::{BtfFeatures, BtfKind};
+use aya_obj::btf::{BtfFeature, BtfKind};
 use aya_obj::generated::{BPF_F_MMAPABLE, bpf_insn, bpf_line_info};
 use aya_obj::{Function, Map, Object};
 
@@ -63,8 +63,10 @@ fn convert_gateway(mut object: Object) -> Result<String> {
 fn convert(mut object: Object) -> Result<String> {
     let maps = number_maps(&mut object)?;
     // Linux 5.11 has functions and data sections in BTF, but none of the later kinds.
-    let features = BtfFeatures::new(true, true, true, false, false, false, false, false);
-    let btf = object.fixup_and_sanitize_btf(&features)?.ok_or("the object has no BTF")?;
+    let is_supported =
+        |it| matches!(it, BtfFeature::Func | BtfFeature::FuncGlobal | BtfFeature::DataSec);
+    let btf =
+        object.fixup_and_sanitize_btf(|| Some(is_supported))?.ok_or("the object has no BTF")?;
 
     let btf_bytes = btf.to_bytes();
     let mut out = format!("pub(crate) const BTF: &[u8] = &{btf_bytes:?};\n");

@@ -1,6 +1,6 @@
 //! A small, format-agnostic mutator.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 /// Boundary values.

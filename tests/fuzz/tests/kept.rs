@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_fuzz::{TARGETS, Target, corpus, mutate};
 
 /// Limit for the peak RSS of this process. The inputs are small, so parsing them must not allocate

@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use nix::libc::NETLINK_NETFILTER;
 use serde_json::json;
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::NFPROTO_NETDEV;
+use weft_netlink::uapi::{NETLINK_NETFILTER, NFPROTO_NETDEV};
 use weft_nftables::read::{Scope, for_each_raw_rule};
 use weft_nftables::render::{family_name, format_rule};
 use weft_tests::conditions::wait_healthy;
@@ -88,11 +87,11 @@ fn the_rules_of_a_complete_node_are_unchanged() -> Result {
 /// node's number, and the netdev table, which has MAC addresses.
 fn read_rules(node: &Node) -> Result<String> {
     let number = read_node_number(node)?;
-    let mut socket = node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER as isize))??;
+    let mut socket = node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER))??;
     let mut rules = Vec::new();
     for_each_raw_rule(&mut socket, Scope::ALL, |rule| {
         let mut attributes = rule.attributes.to_vec();
-        for word in attributes.chunks_exact_mut(4).filter(|word| *word == number) {
+        for word in attributes.as_chunks_mut::<4>().0.iter_mut().filter(|word| **word == number) {
             word.copy_from_slice(b"self");
         }
         let table = format!("{} {}", family_name(rule.family), rule.table());

@@ -9,12 +9,12 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nix::libc::{ENOBUFS, MSG_DONTWAIT, NETLINK_NETFILTER};
+use nix::libc::{ENOBUFS, NETLINK_NETFILTER};
 use nix::poll::{PollFd, PollFlags};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::sync::Semaphore;
 use weft_netlink::codec::messages;
-use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::socket::{NetlinkError, NetlinkSocket, try_receive};
 use weft_netlink::thread::poll;
 use weft_nftables::batch::Batch;
 use weft_nftables::chain::{ChainSpec, Fingerprint};
@@ -35,7 +35,7 @@ pub struct Table {
 
 /// Opens a netlink socket for nftables.
 pub fn open_netfilter() -> io::Result<NetlinkSocket> {
-    NetlinkSocket::open(NETLINK_NETFILTER as isize)
+    NetlinkSocket::open(NETLINK_NETFILTER)
 }
 
 impl Table {
@@ -69,10 +69,9 @@ pub fn listen<T>(
     group.map(|group| socket.add_membership(group)).transpose()?;
     let started = start()?;
     while each(&started, None) {
-        buffer.clear();
-        match socket.recv(&mut buffer, MSG_DONTWAIT) {
-            Ok(_) if messages(&buffer).all(|it| each(&started, Some((it.kind, it.payload)))) => {}
-            Ok(_) => break,
+        match try_receive(&socket, &mut buffer) {
+            Ok(()) if messages(&buffer).all(|it| each(&started, Some((it.kind, it.payload)))) => {}
+            Ok(()) => break,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 poll(
                     &mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)],

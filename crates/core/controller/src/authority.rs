@@ -130,7 +130,7 @@ async fn ask_api_server(controller: &Controller) -> Result<(), KubeError> {
     }
     let view = controller.mesh.view();
     let offers = controller.consensus.refused_offers().into_iter();
-    let offers = offers.choose_multiple(&mut rand::rng(), MAX_NODE_READS);
+    let offers = offers.sample(&mut rand::rng(), MAX_NODE_READS);
     for (node, head) in offers {
         let Some(peer) = view.members.get(&node) else { continue };
         let name = &peer.record.name;

@@ -1,9 +1,10 @@
 //! Reads addresses and routes from the kernel, both weft's and the host's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
+use rtnetlink::packet_core::Parseable;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, RT_PROTOCOL, is_host_ifname};
@@ -15,23 +16,22 @@ use super::model::{
     DhcpDefault, HostFacts, HostRoute, Observed, PLACEHOLDER_ADDR, PodRoute, Route, Target,
 };
 use super::netlink::Kernel;
-use super::netlink::rtnl::Rtnl;
 use super::tunnels::is_tunnel;
-use weft_netlink::route;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
+use weft_netlink::{dump_retry, route};
 use weft_proto::names::IPVS_DEVICE;
 
 type NamesByIndex<'a> = BTreeMap<u32, &'a str>;
 
 /// Reads the addresses of the bridge, the tunnel devices and all foreign devices into `out`.
 pub(crate) fn read_addresses(
-    rtnl: &mut Rtnl,
+    socket: &mut NetlinkSocket,
     names: &NamesByIndex<'_>,
     out: &mut Observed,
 ) -> Result<(), NetlinkError> {
     let mut found = Vec::new();
-    for message in rtnl.addresses()? {
+    for message in dump_addresses(socket)? {
         let scope = u8::from(message.header.scope);
         let Some((dev, net, flags)) = parse_addr(&message, names) else { continue };
         if is_weft_device(dev) && net.addr() == PLACEHOLDER_ADDR {
@@ -41,7 +41,7 @@ pub(crate) fn read_addresses(
         // The kernel adds an IPv6 link-local address to the tunnel device. Only global addresses
         // count.
         } else if (dev == BRIDGE || is_tunnel(dev)) && scope == 0 {
-            out.addrs.insert((dev.to_owned(), net), flags.contains(AddressFlags::Noprefixroute));
+            out.addrs.insert((dev.to_owned(), net), flags.contains(AddressFlags::NoPrefixRoute));
         } else if !is_weft_device(dev) && scope < RT_SCOPE_HOST {
             if flags.contains(AddressFlags::Deprecated) {
                 out.host.deprecated.insert(net.addr());
@@ -60,11 +60,37 @@ pub(crate) fn read_addresses(
     Ok(())
 }
 
+/// Returns all addresses, grouped by device and family.
+fn dump_addresses(socket: &mut NetlinkSocket) -> Result<Vec<AddressMessage>, NetlinkError> {
+    let request = route::dump(RTM_GETADDR, None);
+    let read = |found: &mut Vec<_>| {
+        socket.for_each(&request, |payload| found.extend(AddressMessage::parse(payload).ok()))
+    };
+    dump_retry::merge_interrupted(read, merge_addresses)
+}
+
+/// Merges the result of a repeated dump into `all`, without duplicates.
+fn merge_addresses(all: &mut Vec<AddressMessage>, found: Vec<AddressMessage>) {
+    let group_key =
+        |address: &AddressMessage| (address.header.index, u8::from(address.header.family));
+    let ip = |attribute: &AddressAttribute| match attribute {
+        AddressAttribute::Address(ip) | AddressAttribute::Local(ip) => Some(*ip),
+        _ => None,
+    };
+    let identity = |address: &AddressMessage| {
+        let ips: Vec<_> = address.attributes.iter().filter_map(ip).collect();
+        (group_key(address), address.header.prefix_len, ips)
+    };
+    let known: BTreeSet<_> = all.iter().map(identity).collect();
+    all.extend(found.into_iter().filter(|address| !known.contains(&identity(address))));
+    all.sort_by_key(group_key);
+}
+
 /// Returns a sort key that is higher the less likely the address is to be the node's permanent one.
 /// Sorting is needed because the kernel lists the newest IPv6 address first: a SLAAC address before
 /// the static one, and a floating virtual IP before both.
 fn volatility(net: &IpNet, flags: AddressFlags) -> (bool, bool, bool) {
-    let temporary = AddressFlags::Secondary | AddressFlags::Deprecated | AddressFlags::Dadfailed;
+    let temporary = AddressFlags::Secondary | AddressFlags::Deprecated | AddressFlags::DadFailed;
     let is_host_prefix = net.prefix_len() == net.max_prefix_len();
     (flags.intersects(temporary), is_host_prefix, is_dynamic_ipv6(net, flags))
 }
@@ -109,7 +135,7 @@ pub(crate) fn read_host_facts(
     names: &NamesByIndex<'_>,
 ) -> Result<HostFacts, NetlinkError> {
     let mut out = Observed::default();
-    read_addresses(&mut kernel.rtnl, names, &mut out)?;
+    read_addresses(&mut kernel.raw, names, &mut out)?;
     read_routes(&mut kernel.raw, names, &mut out)?;
     Ok(out.host)
 }

@@ -9,7 +9,6 @@ use std::fs::File;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc::{EAFNOSUPPORT, ESRCH};
 use weft_netlink::request::Request;
 use weft_netlink::route::{self, Mac, Route, RouteSpec};

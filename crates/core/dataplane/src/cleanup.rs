@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_proto::attachment::Alias;
 
 use super::error::{DataplaneError, netlink_error};
@@ -13,6 +12,7 @@ use super::takeover::{self, Predecessor};
 use super::teardown::remove_all;
 use super::{facts, observe};
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::NETLINK_NETFILTER;
 
 /// Returns the host routes and addresses that conflict with one of `ranges`, each with a
 /// description. Ignores weft's own objects and those of `previous_cni`, the CNI plugin that is

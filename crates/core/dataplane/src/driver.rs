@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::poll::{PollFd, PollFlags};
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{MIN_MTU, MIN_MTU4};
@@ -56,6 +55,7 @@ use weft_netlink::events::{Events, Source};
 use weft_netlink::route::node_rules;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread::MAX_DEBOUNCE_DELAY;
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_netlink::{sysctl, thread};
 
 /// Interval between full reconciles, which catch changes that no event reported.

@@ -26,11 +26,11 @@ pub(crate) fn observe(
     if should_abort() {
         return Ok(None);
     }
-    let Kernel { raw, rtnl } = kernel;
+    let raw = &mut kernel.raw;
     let links = all_links(raw)?;
     let names = names_by_index(&links);
     let mut out = Observed::default();
-    addresses::read_addresses(rtnl, &names, &mut out)?;
+    addresses::read_addresses(raw, &names, &mut out)?;
     read_neighbors(raw, &names, &mut out)?;
     read_fdb(raw, &links, &mut out)?;
     if should_abort() {

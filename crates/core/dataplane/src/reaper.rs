@@ -3,12 +3,10 @@
 //! The kernel waits for an RCU grace period (16 to 19 ms) on each deletion, but only once for a
 //! whole interface group.
 
-use netlink_sys::protocols::NETLINK_ROUTE;
-
 use super::apply::MAX_BATCH_SIZE;
 use weft_netlink::route;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
-use weft_netlink::uapi::{IFLA_GROUP, RTM_DELLINK, RTM_SETLINK};
+use weft_netlink::uapi::{IFLA_GROUP, NETLINK_ROUTE, RTM_DELLINK, RTM_SETLINK};
 
 /// Interface group of the devices to delete. The value is "weft" in ASCII, which no other software
 /// uses.

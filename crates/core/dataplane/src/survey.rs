@@ -1,13 +1,12 @@
 //! Runs the data plane's checks of the host without starting the data plane. Changes nothing.
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::libc::{EINVAL, EOPNOTSUPP};
 use weft_netlink::route;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::sysctl;
 use weft_netlink::uapi::{
-    IFLA_ADDRESS, IFLA_INFO_KIND, IFLA_LINKINFO, RTM_GETNEXTHOP, RTM_NEWLINK,
+    IFLA_ADDRESS, IFLA_INFO_KIND, IFLA_LINKINFO, NETLINK_NETFILTER, RTM_GETNEXTHOP, RTM_NEWLINK,
 };
 use weft_proto::api::Condition;
 use weft_proto::names::{VXLAN, WIREGUARD};
@@ -132,7 +131,7 @@ fn open_netfilter() -> Result<NetlinkSocket, DataplaneError> {
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::NETLINK_ROUTE;
+    use weft_netlink::uapi::NETLINK_ROUTE;
     use weft_testkit::Ns;
 
     use super::*;

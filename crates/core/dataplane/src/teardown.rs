@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, is_host_ifname};
 
 use crate::apply::{Indexes, apply};

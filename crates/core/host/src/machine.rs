@@ -87,38 +87,41 @@ pub fn rng() -> Random {
     Random
 }
 
-impl rand::RngCore for Random {
-    fn next_u32(&mut self) -> u32 {
-        (self.next_u64() >> 32) as u32
+impl rand::TryRng for Random {
+    type Error = !;
+
+    fn try_next_u32(&mut self) -> Result<u32, !> {
+        Ok((self.try_next_u64()? >> 32) as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        SIMULATION.get().and_then(Simulation::random).unwrap_or_else(rand::random)
+    fn try_next_u64(&mut self) -> Result<u64, !> {
+        Ok(SIMULATION.get().and_then(Simulation::random).unwrap_or_else(rand::random))
     }
 
-    fn fill_bytes(&mut self, out: &mut [u8]) {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), !> {
         for chunk in out.chunks_mut(8) {
-            chunk.copy_from_slice(&self.next_u64().to_le_bytes()[..chunk.len()]);
+            chunk.copy_from_slice(&self.try_next_u64()?.to_le_bytes()[..chunk.len()]);
         }
+        Ok(())
     }
 }
 
 /// The consensus engine uses an older version of `rand`.
 impl rand08::RngCore for Random {
     fn next_u32(&mut self) -> u32 {
-        rand::RngCore::next_u32(self)
+        rand::Rng::next_u32(self)
     }
 
     fn next_u64(&mut self) -> u64 {
-        rand::RngCore::next_u64(self)
+        rand::Rng::next_u64(self)
     }
 
     fn fill_bytes(&mut self, out: &mut [u8]) {
-        rand::RngCore::fill_bytes(self, out);
+        rand::Rng::fill_bytes(self, out);
     }
 
     fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), rand08::Error> {
-        rand::RngCore::fill_bytes(self, out);
+        rand::Rng::fill_bytes(self, out);
         Ok(())
     }
 }

@@ -108,7 +108,6 @@ pub fn write_no_link_local(w: &mut Writer) {
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::NETLINK_ROUTE;
     use weft_testkit::Ns;
 
     use super::*;

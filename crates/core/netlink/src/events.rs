@@ -5,15 +5,13 @@ use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use nix::libc::MSG_DONTWAIT;
 
 use crate::codec::messages;
-use crate::socket::{UNREPORTED_PORTS, WRITER_PORTS, raise_receive_buffer};
+use crate::socket::{UNREPORTED_PORTS, WRITER_PORTS, raise_receive_buffer, try_receive};
 use crate::socket_filter;
 use crate::uapi::*;
 
-const RECEIVE_BUFFER_BYTES: u32 = 1 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 const ROUTE_GROUPS: [u32; 11] = [
     RTNLGRP_LINK,
     RTNLGRP_NEIGH,
@@ -74,11 +72,11 @@ impl Events {
     /// Opens a netlink socket that is subscribed to the multicast `groups`. `configure` can set a
     /// filter or a buffer size before the first notification arrives.
     pub fn subscribe(
-        protocol: isize,
+        protocol: i32,
         groups: &[u32],
         configure: impl FnOnce(&Socket) -> std::io::Result<()>,
     ) -> std::io::Result<Self> {
-        let mut socket = Socket::new(protocol)?;
+        let socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         configure(&socket)?;
         groups.iter().try_for_each(|group| socket.add_membership(*group))?;
@@ -100,9 +98,8 @@ impl Events {
     ) -> bool {
         let mut relevant = false;
         loop {
-            self.buf.clear();
-            match self.socket.recv(&mut self.buf, MSG_DONTWAIT) {
-                Ok(_) => {}
+            match try_receive(&self.socket, &mut self.buf) {
+                Ok(()) => {}
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return relevant,
                 // Notifications were lost, so assume that one of them was relevant.

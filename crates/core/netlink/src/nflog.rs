@@ -3,11 +3,9 @@
 use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use nix::libc::MSG_DONTWAIT;
 
 use crate::codec::{Writer, messages, nfgen_header};
-use crate::socket::{NetlinkError, NetlinkSocket};
+use crate::socket::{NetlinkError, NetlinkSocket, try_receive};
 use crate::uapi::*;
 
 /// Maximum number of `recv` calls per `NflogReader::read`. Further messages wait in the socket, or are
@@ -67,9 +65,8 @@ impl NflogReader {
     pub fn read<T>(&mut self, mut decode: impl FnMut(&[u8]) -> Option<T>) -> Vec<T> {
         let mut out = Vec::new();
         for _ in 0..MAX_RECVS_PER_READ {
-            self.buf.clear();
-            match self.socket.recv(&mut self.buf, MSG_DONTWAIT) {
-                Ok(_) => {}
+            match try_receive(&self.socket, &mut self.buf) {
+                Ok(()) => {}
                 Err(e) if e.raw_os_error() == Some(nix::libc::ENOBUFS) => continue,
                 Err(_) => break,
             }

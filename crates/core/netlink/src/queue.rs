@@ -3,12 +3,10 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
-use nix::libc::MSG_DONTWAIT;
 
 use crate::codec::{Writer, attr, be32, messages, nfgen_header};
-use crate::socket::{NetlinkError, NetlinkSocket, raise_receive_buffer};
+use crate::socket::{NetlinkError, NetlinkSocket, raise_receive_buffer, try_receive};
 use crate::uapi::*;
 
 /// The capacity of a queue.
@@ -69,8 +67,7 @@ impl PacketQueue {
         let capacity = NOTIFICATION_BYTES + usize::from(self.copy_range);
         let (mut buffer, mut last) = (Vec::with_capacity(capacity), None);
         for _ in 0..MAX_READS {
-            buffer.clear();
-            if self.socket.recv(&mut buffer, MSG_DONTWAIT).is_err() {
+            if try_receive(&self.socket, &mut buffer).is_err() {
                 break;
             }
             let packets = messages(&buffer).filter(|message| message.kind != NLMSG_ERROR);

@@ -2,12 +2,10 @@
 
 use std::net::SocketAddr;
 
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
-
 use crate::codec::{be16, ip, u32_at};
 use crate::request::Request;
 use crate::socket::{NetlinkError, NetlinkSocket};
-use crate::uapi::{AF_INET, AF_INET6, SOCK_DIAG_BY_FAMILY};
+use crate::uapi::{AF_INET, AF_INET6, NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY};
 
 /// The size of `struct inet_diag_sockid`.
 const SOCKET_ID_LEN: usize = 48;

@@ -4,8 +4,9 @@ use std::ops::Range;
 use std::slice;
 
 use netlink_sys::{Socket, SocketAddr};
-use nix::libc::MSG_DONTWAIT;
 use nix::sys::socket::{setsockopt, sockopt};
+use rustix::buffer::spare_capacity;
+use rustix::net::{RecvFlags, recv};
 
 use crate::codec::{self, Message, Writer, messages, u32_at};
 use crate::request::Request;
@@ -86,7 +87,7 @@ impl std::os::fd::AsFd for NetlinkSocket {
 
 impl NetlinkSocket {
     /// Opens a socket in the network namespace of the calling thread.
-    pub fn open(protocol: isize) -> std::io::Result<Self> {
+    pub fn open(protocol: i32) -> std::io::Result<Self> {
         Self::open_with_port(protocol, 0..0)
     }
 
@@ -94,30 +95,30 @@ impl NetlinkSocket {
     /// tables that the caller owns.
     pub fn open_nft_writer() -> std::io::Result<Self> {
         let ports = UNREPORTED_PORTS.end..WRITER_PORTS.end;
-        Self::open_with_port(netlink_sys::protocols::NETLINK_NETFILTER, ports)
+        Self::open_with_port(NETLINK_NETFILTER, ports)
     }
 
     /// Opens a socket whose nftables changes the agent's other threads are not notified of, so that they
     /// leave the fast path's flows valid. Use it only for changes that deny no unicast packet at once.
     pub fn open_unreported() -> std::io::Result<Self> {
-        Self::open_with_port(netlink_sys::protocols::NETLINK_NETFILTER, UNREPORTED_PORTS)
+        Self::open_with_port(NETLINK_NETFILTER, UNREPORTED_PORTS)
     }
 
-    fn open_with_port(protocol: isize, mut preferred: Range<u32>) -> std::io::Result<Self> {
+    fn open_with_port(protocol: i32, mut preferred: Range<u32>) -> std::io::Result<Self> {
         let mut opened = Self::open_unbound(protocol)?;
         opened.port =
             match preferred.find(|it| opened.socket.bind(&SocketAddr::new(*it, 0)).is_ok()) {
                 Some(port) => port,
                 None => opened.socket.bind_auto()?.port_number(),
             };
-        opened.socket.set_rx_buf_sz(4_u32 << 20)?;
+        opened.socket.set_rx_buf_sz(4 << 20)?;
         raise_send_buffer(&opened.socket);
         Ok(opened)
     }
 
     /// Opens a netlink socket with the fewest system calls. It has default buffer sizes, and is
     /// bound by its first request, so [`Self::port`] is unknown.
-    pub fn open_unbound(protocol: isize) -> std::io::Result<Self> {
+    pub fn open_unbound(protocol: i32) -> std::io::Result<Self> {
         let socket = Socket::new(protocol)?;
         // Old kernels lack these options, which only makes their errors less detailed.
         let _ = socket.set_ext_ack(true);
@@ -139,7 +140,7 @@ impl NetlinkSocket {
     /// Enables `NETLINK_GET_STRICT_CHK`. The kernel then filters dumps by the request where it can,
     /// and rejects a request whose header has fields that it cannot filter by.
     pub fn with_strict_check(self) -> Self {
-        let _ = self.socket.set_netlink_get_strict_chk(true);
+        let _ = self.socket.set_netlink_strict_chk(true);
         self
     }
 
@@ -174,7 +175,7 @@ impl NetlinkSocket {
         self.socket.send_to(batch.bytes(), &kernel, 0)?;
         let mut errors = Vec::new();
         loop {
-            match self.receive(MSG_DONTWAIT) {
+            match try_receive(&self.socket, &mut self.buf) {
                 Ok(()) => {}
                 Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Ok(errors),
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
@@ -279,7 +280,7 @@ impl NetlinkSocket {
             self.socket.send(batch.bytes(), 0)?;
         }
         while pending > 0 {
-            match self.receive(0) {
+            match receive(&self.socket, &mut self.buf, RecvFlags::empty()) {
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 other => other?,
             }
@@ -300,11 +301,18 @@ impl NetlinkSocket {
         }
         Ok(results)
     }
+}
 
-    fn receive(&mut self, flags: i32) -> std::io::Result<()> {
-        self.buf.clear();
-        self.socket.recv(&mut self.buf, flags).map(|_| ())
-    }
+/// Replaces the contents of `buffer` with the next datagram, up to the buffer's capacity. Fails with
+/// `WouldBlock` if none is queued.
+pub fn try_receive(socket: &Socket, buffer: &mut Vec<u8>) -> std::io::Result<()> {
+    receive(socket, buffer, RecvFlags::DONTWAIT)
+}
+
+fn receive(socket: &Socket, buffer: &mut Vec<u8>, flags: RecvFlags) -> std::io::Result<()> {
+    buffer.clear();
+    recv(socket, spare_capacity(buffer), flags)?;
+    Ok(())
 }
 
 /// Send buffer size. An nftables transaction is a single datagram, and one that does not fit can
@@ -335,14 +343,12 @@ fn parse_error(message: &Message<'_>) -> Option<NetlinkError> {
         .then(|| message.payload.get(4 + echoed.next_multiple_of(4)..))
         .flatten()
         .and_then(|tlvs| codec::attr(tlvs, NLMSGERR_ATTR_MSG))
-        .map(codec::text)
-        .unwrap_or_default();
+        .map_or_default(codec::text);
     Some(NetlinkError { seq: message.seq, errno: errno.saturating_neg(), text })
 }
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
     use nix::libc::ENOENT;
     use nix::sys::socket::getsockopt;
     use weft_proto::Family;

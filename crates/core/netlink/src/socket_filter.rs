@@ -93,16 +93,16 @@ mod tests {
     use std::os::fd::AsFd;
 
     use netlink_sys::Socket;
-    use netlink_sys::protocols::NETLINK_ROUTE;
 
     use super::*;
     use crate::codec::messages;
     use crate::route::Neighbor;
+    use crate::socket::try_receive;
     use weft_testkit::Ns;
 
     /// Opens a filtered socket that is subscribed to neighbor notifications only.
     fn listen() -> Socket {
-        let mut socket = Socket::new(NETLINK_ROUTE).unwrap();
+        let socket = Socket::new(NETLINK_ROUTE).unwrap();
         socket.bind_auto().unwrap();
         ignore_dynamic_neighbors(socket.as_fd()).unwrap();
         socket.add_membership(RTNLGRP_NEIGH).unwrap();
@@ -115,11 +115,10 @@ mod tests {
         let address_of = |payload: &[u8]| Some(Neighbor::parse(payload)?.address);
         let mut kinds = Vec::new();
         let mut bytes: Vec<u8> = Vec::with_capacity(1 << 16);
-        while socket.recv(&mut bytes, libc::MSG_DONTWAIT).is_ok() {
+        while try_receive(socket, &mut bytes).is_ok() {
             let message =
                 messages(&bytes).filter(|message| address_of(message.payload) == Some(neighbor));
             kinds.extend(message.map(|message| message.kind));
-            bytes.clear();
         }
         kinds
     }

@@ -37,6 +37,9 @@ define! {
 }
 
 // linux/netlink.h, linux/genetlink.h
+pub use libc::{
+    NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_SOCK_DIAG, NETLINK_XFRM,
+};
 from_libc! {
     u16: NLMSG_ERROR, NLMSG_DONE, NLA_F_NESTED, NLA_TYPE_MASK;
     u16: NLM_F_REQUEST, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_CAPPED, NLM_F_ACK_TLVS;

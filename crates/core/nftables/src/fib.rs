@@ -91,7 +91,6 @@ pub fn detect_queue_expression(socket: &mut NetlinkSocket) -> Option<QueueExpres
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::NETLINK_NETFILTER;
 
     use super::*;
     use crate::expr::REG;

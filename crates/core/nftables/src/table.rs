@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::{Writer, attr, attrs, be64, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;

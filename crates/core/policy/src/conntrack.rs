@@ -9,7 +9,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_proto::Family;
 
 use crate::connection::Connection;
@@ -20,6 +19,7 @@ use weft_host::rate_limit::LogSampler;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::conntrack::{self, Entry, Filter, local_addresses};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::{NETLINK_NETFILTER, NETLINK_ROUTE};
 
 /// Number of conntrack entries that the policy thread is asked to evaluate in one request. The
 /// policy thread does its other work between requests.

@@ -15,13 +15,13 @@ use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
 };
 use weft_netlink::conntrack::Tuple;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_nftables::batch::Batch;
 use weft_nftables::expr::tuple::source_port_priority;
 use weft_nftables::expr::{REG, Rule};

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_host::{aligned_timer, lock, machine};
 use weft_netlink::conntrack::uapi::IPS_SRC_NAT;
 use weft_netlink::conntrack::{self, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_proto::api::Reason;
 
 use crate::engine::Outputs;

@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::conntrack::uapi::IPS_NAT_MASK;
 use weft_netlink::conntrack::{self, Entry, Filter, Tuple};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::IPPROTO_UDP;
+use weft_netlink::uapi::{IPPROTO_UDP, NETLINK_NETFILTER};
 
 use weft_dataplane::aliases::relayed_address;
 

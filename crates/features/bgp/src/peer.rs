@@ -1,12 +1,11 @@
 //! The task of one peer: keeps a session up, and reconnects with backoff.
 
-use std::convert::Infallible;
 use std::mem;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 use weft_host::lock;
@@ -80,7 +79,7 @@ struct Peer<'a> {
 }
 
 impl Peer<'_> {
-    async fn run(&mut self) -> Infallible {
+    async fn run(&mut self) -> ! {
         let mut backoff = MIN_BACKOFF;
         loop {
             let start = Instant::now();
@@ -97,7 +96,7 @@ impl Peer<'_> {
         }
     }
 
-    async fn run_session(&mut self) -> Result<Infallible, Failure> {
+    async fn run_session(&mut self) -> Result<!, Failure> {
         let (stream, local) = tcp::connect(self.config).await.map_err(Failure::Transport)?;
         let mut session = Session::new(self.config, local, !self.was_established, Instant::now());
         session.set_routes(self.routes.borrow_and_update().clone());

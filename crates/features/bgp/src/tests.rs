@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
 use crate::fuzz::{CAPABILITIES, config, handshake, message};

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use tokio::io::Interest;
 use weft_host::async_fd;
 use weft_netlink::events::Events;
 use weft_netlink::route::Link;
-use weft_netlink::uapi::RTNLGRP_LINK;
+use weft_netlink::uapi::{NETLINK_ROUTE, RTNLGRP_LINK};
 use weft_proto::names::host_ifname;
 
 use crate::driver::Driver;

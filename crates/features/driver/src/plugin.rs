@@ -11,14 +11,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use weft_cni_shim::HostVeths;
 use weft_host::panics::contain_panic;
 use weft_netlink::route::{self, Route};
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::{RT_TABLE_MAIN, RTM_GETROUTE};
+use weft_netlink::uapi::{NETLINK_ROUTE, RT_TABLE_MAIN, RTM_GETROUTE};
 use weft_proto::Family;
 
 use crate::driver::Driver;

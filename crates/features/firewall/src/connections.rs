@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_dataplane::aliases::relayed_address;
 use weft_dataplane::is_canary_client;
 use weft_host::machine::now_ms;
@@ -16,7 +15,7 @@ use weft_netlink::conntrack::{self, Entry};
 use weft_netlink::route::{self, Link, Route};
 use weft_netlink::server_sockets::read_sockets;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP, NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_proto::api::firewall::FirewallMode;
 use weft_proto::names::BRIDGE;
 use weft_proto::ports;

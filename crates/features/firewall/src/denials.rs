@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::conntrack::{self, Entry, Tuple};
 use weft_netlink::nflog::NflogReader;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_nftables::layout::signals::FIREWALL_LOG_GROUP;
 use weft_policy::engine::RecentDenials;
 use weft_policy::nflog::{self, Cause, DeniedPacket, DropLogLimiter, protocol_name};

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use serde::{Deserialize, Serialize};
 use weft_netlink::route::{self, Address, Link, Mac};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::RTM_GETADDR;
+use weft_netlink::uapi::{NETLINK_NETFILTER, NETLINK_ROUTE, RTM_GETADDR};
 use weft_nftables::layout::tables::API_VIP;
 use weft_nftables::read::{Criterion, End, ParsedRule, Scope, for_each_rule};
 use weft_proto::Family;

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
@@ -16,7 +15,7 @@ use weft_host::machine::spawn_in;
 use weft_netlink::server_sockets::read_sockets;
 use weft_netlink::sock_diag::Socket;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP, NETLINK_NETFILTER};
 use weft_nftables::read::{Criterion, End, ParsedRule, Scope, for_each_rule};
 use weft_proto::Family;
 

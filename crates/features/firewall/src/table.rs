@@ -2,9 +2,8 @@
 
 use std::time::Instant;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::NFPROTO_INET;
+use weft_netlink::uapi::{NETLINK_NETFILTER, NFPROTO_INET};
 use weft_nftables::expr::Rule;
 use weft_nftables::layout::tables::FIREWALL;
 use weft_nftables::managed::ManagedTable;

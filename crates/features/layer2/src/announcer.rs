@@ -5,12 +5,11 @@ use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_host::debug_log;
 use weft_netlink::events::Events;
 use weft_netlink::route::Mac;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_LINK};
+use weft_netlink::uapi::{NETLINK_ROUTE, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_LINK};
 use weft_proto::names::format_mac;
 
 use crate::election::{Election, Holder};

@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_netlink::codec::{ip, octets, u32_at};
 use weft_netlink::route::proxy_neighbor;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};

@@ -6,7 +6,7 @@ use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, Res
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use weft_host::debug_log;
 use weft_proto::api::dns::SEARCH_DOMAIN;
@@ -41,7 +41,7 @@ pub(crate) fn answer(
     networks: &Networks,
     query: &[u8],
     transport: Transport,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> Option<Vec<u8>> {
     let request = parse_query(query)?;
     let [question] = &request.queries[..] else { return None };
@@ -125,7 +125,7 @@ fn format_name(name: &Name) -> Option<String> {
 fn select_addresses<'a>(
     matches: impl Iterator<Item = &'a [IpAddr]>,
     kind: RecordType,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> Option<Vec<RData>> {
     let is_wanted = |address: &IpAddr| match kind {
         RecordType::A => address.is_ipv4(),

@@ -1,9 +1,9 @@
 //! Finds out to what each interface of a container is connected.
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc::ENODEV;
 use weft_netlink::route::{Link, dump_links, get_link};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, ignore_errnos};
+use weft_netlink::uapi::NETLINK_ROUTE;
 use weft_proto::names::{DOCKER_GATEWAY_BRIDGE, VETH_PREFIX};
 
 use crate::namespace::Namespace;

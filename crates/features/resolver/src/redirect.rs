@@ -10,12 +10,11 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use anyhow::{Context, Result, bail};
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::libc::{EAFNOSUPPORT, EINVAL, EPERM};
 use nix::sys::socket::{Backlog, SockType, SockaddrStorage, bind, listen, setsockopt, sockopt};
 use weft_netlink::conntrack::{self, Filter, Tuple};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP, NF_ACCEPT};
+use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP, NETLINK_NETFILTER, NF_ACCEPT};
 use weft_nftables::batch::Batch;
 use weft_nftables::chain::{ChainSpec, Fingerprint};
 use weft_nftables::expr::Rule;

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_host::lock;
 use weft_host::text::matches_name_prefix;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::conntrack::uapi::{IPS_DST_NAT, TCP_CONNTRACK_ESTABLISHED};
 use weft_netlink::conntrack::{self, Entry, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_proto::api::services::*;
 
 use crate::model::{CompiledService, Frontend, ServicePort, TrafficPolicy};

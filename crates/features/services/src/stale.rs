@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_host::lock;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::codec::attr;

@@ -128,7 +128,7 @@ async fn keep_checking(diagnostics: &Diagnostics, probation: Option<String>) {
 fn sample_peers(diagnostics: &Diagnostics) -> Vec<NodeRecord> {
     let (view, me) = (diagnostics.mesh.view(), diagnostics.mesh.me());
     let alive = view.members.iter().filter(|(node, _)| **node != me && view.is_alive(**node));
-    let sample = alive.choose_multiple(&mut machine::rng(), PEERS_PER_ATTEMPT);
+    let sample = alive.sample(&mut machine::rng(), PEERS_PER_ATTEMPT);
     sample.into_iter().map(|(_, member)| NodeRecord::clone(&member.record)).collect()
 }
 

@@ -1,10 +1,9 @@
 //! Dumps the nftables ruleset.
 
-use nix::libc::NETLINK_NETFILTER;
 use weft_canary::kernel::Lines;
 use weft_netlink::codec::{attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{NFT_MSG_GETCHAIN, NFT_MSG_GETSET};
+use weft_netlink::uapi::{NETLINK_NETFILTER, NFT_MSG_GETCHAIN, NFT_MSG_GETSET};
 use weft_nftables::batch;
 use weft_nftables::read::{Scope, for_each_raw_rule};
 use weft_nftables::render::{
@@ -18,7 +17,7 @@ pub(crate) fn dump(
     limit: usize,
     others: bool,
 ) -> Result<Vec<(&'static str, String)>, NetlinkError> {
-    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
+    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let [mut ours, mut theirs, mut sets] = [(); 3].map(|()| Lines::new(limit));
     let all = |w: &mut _| nfgen_header(w, 0, 0);
     let chains = socket.dump_nft(NFT_MSG_GETCHAIN, all, |_, payload| {
@@ -43,9 +42,8 @@ pub(crate) fn dump(
     });
     for (table, set) in names {
         elements = elements.and(batch::for_each_element(&mut socket, &table, &set, |element| {
-            let key = attr(element, 1).map(format_data).unwrap_or_default();
-            let mapped =
-                attr(element, 2).map(|to| format!(" : {}", format_data(to))).unwrap_or_default();
+            let key = attr(element, 1).map_or_default(format_data);
+            let mapped = attr(element, 2).map_or_default(|to| format!(" : {}", format_data(to)));
             let end =
                 if attr(element, 3).and_then(be32) == Some(1) { " (ends a range)" } else { "" };
             sets.add(format_args!("inet {table} @{set}: {key}{mapped}{end}"));

@@ -3,14 +3,13 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::libc::{EAFNOSUPPORT, EPROTONOSUPPORT};
 use weft_config::{Config, MulticastDomains, ServiceProxyMode};
 use weft_dataplane::survey::{fast_path_obstacle, supports_link_kind, supports_nexthops};
 use weft_dataplane::{DataplaneError, netlink_error, wireguard};
 use weft_host::linux;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{NFPROTO_INET, NFPROTO_NETDEV};
+use weft_netlink::uapi::{NETLINK_NETFILTER, NETLINK_ROUTE, NFPROTO_INET, NFPROTO_NETDEV};
 use weft_nftables::expr::nat::PortSelection;
 use weft_nftables::expr::{REG, Rule};
 use weft_nftables::fib::{probe_owned_tables, probe_rule, supports_rule};

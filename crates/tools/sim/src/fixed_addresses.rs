@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep};
 use weft_api::backend::NetworkBackend;
 use weft_cluster::leases::{BackendError, IpamService, LedgerClient};

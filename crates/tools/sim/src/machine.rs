@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::disk::Disk;
 use super::host::{install_simulation, rng};

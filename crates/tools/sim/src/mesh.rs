@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout};
@@ -423,7 +423,7 @@ impl SimMesh {
     fn random_peers(&self, count: usize, except: Option<NodeId>) -> Vec<NodeId> {
         let all: Vec<_> =
             lock(&self.connections.pool).keys().copied().filter(|n| Some(*n) != except).collect();
-        all.choose_multiple(&mut machine::rng(), count).copied().collect()
+        all.sample(&mut machine::rng(), count).copied().collect()
     }
 
     /// Handles a frame that was received on a connection.

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::NodeRecord;
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep, sleep_until};
 use weft_ipam::ledger::Ledger;
 use weft_proto::id::NodeId;

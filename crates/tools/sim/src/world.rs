@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;

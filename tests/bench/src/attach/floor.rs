@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use ipnet::Ipv4Net;
-use nix::libc::NETLINK_ROUTE;
 use nix::sched::{CloneFlags, setns};
 use weft_lab::netns::Netns;
 use weft_netlink::codec::Writer;
@@ -47,7 +46,7 @@ impl Pod {
 pub(crate) struct Floor(pub(crate) Netns);
 
 fn open_socket() -> Result<NetlinkSocket> {
-    Ok(NetlinkSocket::open_unbound(NETLINK_ROUTE as isize)?)
+    Ok(NetlinkSocket::open_unbound(NETLINK_ROUTE)?)
 }
 
 /// Sends a batch, and returns the link that it queries, if any.

@@ -24,7 +24,7 @@ type NodeMeta = PartialObjectMeta<Node>;
 
 async fn client(server: &ApiServer) -> Result<Client> {
     // Another test in this process may already have installed the provider.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = weft_kube::crypto_provider().install_default();
     let file = Kubeconfig::from_yaml(&server.kubeconfig())?;
     let mut config =
         kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;

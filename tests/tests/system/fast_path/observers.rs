@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use nix::ifaddrs::getifaddrs;
-use nix::libc::NETLINK_NETFILTER;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, bind, socket};
 use weft_netlink::codec::{Writer, nfgen_header};
 use weft_netlink::socket::NetlinkSocket;
@@ -68,8 +67,7 @@ fn an_nfqueue_reader_moves_all_pods_to_the_slow_path() -> Result {
 
 /// Binds to an NFQUEUE, as Suricata does at startup.
 pub(super) fn bind_queue() -> Result<NetlinkSocket> {
-    let (mut socket, mut batch) =
-        (NetlinkSocket::open(NETLINK_NETFILTER as isize)?, Writer::default());
+    let (mut socket, mut batch) = (NetlinkSocket::open(NETLINK_NETFILTER)?, Writer::default());
     batch.message(
         nfnl_msg_type(NFNL_SUBSYS_QUEUE, NFQNL_MSG_CONFIG),
         NLM_F_ACK,

@@ -298,7 +298,7 @@ fn masquerading_avoids_the_udp_ports_of_the_tunnels() -> Result {
     lab.serve("c")?;
     let entries = lab.node(1).netns().run(|| -> Result<_> {
         let (mut socket, mut all) =
-            (NetlinkSocket::open(nix::libc::NETLINK_NETFILTER as isize)?, Vec::new());
+            (NetlinkSocket::open(nix::libc::NETLINK_NETFILTER)?, Vec::new());
         conntrack::dump(&mut socket, conntrack::Filter::All, |entry| all.push(entry.reply))?;
         Ok(all)
     })??;

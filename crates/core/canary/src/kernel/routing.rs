@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::net::IpAddr;
 
-use nix::libc::NETLINK_ROUTE;
 use weft_netlink::codec::be32;
 use weft_netlink::route::{self, Address, Neighbor, Nexthop, Route, Rule, TcObject, Tunnel};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
@@ -102,7 +101,7 @@ pub const DUMPS: [(&str, u16, LineFormatter); 5] = [
 impl Routing {
     /// Opens the socket, and reads the links.
     pub fn open() -> Result<Self, NetlinkError> {
-        let mut socket = NetlinkSocket::open(NETLINK_ROUTE as isize)?;
+        let mut socket = NetlinkSocket::open(NETLINK_ROUTE)?;
         let all = route::link(RTM_GETLINK, 0).dump();
         let links = socket.retry_or_accept(|socket| socket.query(&all, parse_link))?;
         Ok(Self { socket, links: links.into_iter().collect() })
@@ -163,7 +162,7 @@ impl Routing {
         let result = query(0)?.unwrap_or_default();
         let matched = query(RTM_F_LOOKUP_TABLE | RTM_F_FIB_MATCH)?;
         Ok(RouteLookup {
-            route: matched.map(|route| describe_route(&self.links, &route)).unwrap_or_default(),
+            route: matched.map_or_default(|route| describe_route(&self.links, &route)),
             is_local: result.kind == RTN_LOCAL,
             device: link_name(&self.links, result.link).unwrap_or_default().to_owned(),
             next_hop: result.tunnel.map(|tunnel| tunnel.dst).or(result.gateway),

@@ -51,7 +51,7 @@ pub(crate) async fn run(core: Arc<Core>) {
         let peers = {
             let rng = &mut weft_host::machine::rng();
             let due = core.net.neighbors().into_iter().filter(|node| !compared.contains_key(node));
-            let mut peers = due.choose_multiple(rng, PEERS_PER_ROUND);
+            let mut peers = due.sample(rng, PEERS_PER_ROUND);
             let known = lock(&core.replication.differences).keys().copied().choose(rng);
             peers.extend(known.filter(|node| !peers.contains(node)));
             peers

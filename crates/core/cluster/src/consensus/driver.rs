@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 use weft_proto::id::{ClusterId, NodeId, RaftId};
 use weft_proto::ledger::{Op, Outcome, Rejection};

@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use openraft::{CommittedLeaderId, Membership};
-use rand::Rng;
+use rand::RngExt;
 use weft_ipam::ledger::{Ledger, RecordConflict};
 use weft_proto::block_record::BlockRecord;
 use weft_proto::id::{BootstrapId, ClusterId, NodeId};

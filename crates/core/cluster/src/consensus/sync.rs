@@ -80,12 +80,12 @@ impl Core {
         let rng = &mut weft_host::machine::rng();
         let neighbors = self.net.neighbors();
         if !neighbors.is_empty() {
-            return neighbors.into_iter().choose_multiple(rng, count);
+            return neighbors.into_iter().sample(rng, count);
         }
         let view = self.net.view();
         let me = self.net.me();
         let others = view.members.keys().filter(|node| **node != me && view.is_alive(**node));
-        others.copied().choose_multiple(rng, count)
+        others.copied().sample(rng, count)
     }
 
     fn random_peer(&self) -> Option<NodeId> {

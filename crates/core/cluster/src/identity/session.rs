@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use rand::Rng;
+use rand::RngExt;
 
 use weft_host::files;
 use weft_host::machine::{self, now_ms};

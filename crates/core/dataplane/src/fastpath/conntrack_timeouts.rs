@@ -11,14 +11,13 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::conntrack::uapi::{
     IP_CT_TCP_FLAG_CLOSE_INIT, IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED, IP_CT_TCP_FLAG_MAXACK_SET,
     IPS_SEEN_REPLY, TCP_CONNTRACK_CLOSE, TCP_CONNTRACK_CLOSE_WAIT, TCP_CONNTRACK_ESTABLISHED,
 };
 use weft_netlink::conntrack::{self, Entry, EntryKey, Filter, TcpInfo, Update};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::IPPROTO_UDP;
+use weft_netlink::uapi::{IPPROTO_UDP, NETLINK_NETFILTER};
 
 use super::flows::Flows;
 use super::handover::read_conntrack_sysctl;

@@ -5,13 +5,13 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::poll::{PollFd, PollFlags};
 use weft_host::rate_limit::LogDedup;
 use weft_netlink::events::{Events, Source};
 use weft_netlink::queue::PacketQueue;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread::poll;
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_nftables::layout::signals::HANDOVER_QUEUE;
 
 use super::flows::Flows;

@@ -6,10 +6,9 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::{attr, ip};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP, NETLINK_NETFILTER};
 use weft_nftables::batch::for_each_element;
 use weft_nftables::expr::{End, REG, Rule};
 use weft_nftables::layout::signals::{PROBE_PRIORITY, RELAY_MARK};

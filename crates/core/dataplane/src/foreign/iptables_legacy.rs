@@ -85,7 +85,7 @@ pub fn binary_name(family: Family) -> &'static str {
 
 /// Returns the names of the chains in a table.
 pub fn chain_names(family: Family, table: &str) -> Vec<String> {
-    read_table(family, table).map(LegacyTable::into_chain_names).unwrap_or_default()
+    read_table(family, table).map_or_default(LegacyTable::into_chain_names)
 }
 
 /// Reads a table, if it is in use.
@@ -153,8 +153,8 @@ fn get_option(
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::NETLINK_NETFILTER;
     use weft_netlink::socket::NetlinkSocket;
+    use weft_netlink::uapi::NETLINK_NETFILTER;
     use weft_nftables::read::{Scope, for_each_rule};
     use weft_testkit::Ns;
 

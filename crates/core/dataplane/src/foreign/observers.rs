@@ -121,7 +121,6 @@ pub(super) fn may_observe(table: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::NETLINK_NETFILTER;
     use weft_proto::names::host_ifname;
     use weft_testkit::Ns;
 

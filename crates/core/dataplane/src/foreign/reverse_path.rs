@@ -133,7 +133,6 @@ fn applies_to(rule: &ParsedRule, table_family: u8, family: Family) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::NETLINK_NETFILTER;
     use weft_testkit::Ns;
 
     use super::*;

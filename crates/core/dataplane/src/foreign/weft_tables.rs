@@ -3,7 +3,6 @@
 //! After a rollback, the tables of a newer feature keep filtering packets with no agent to update
 //! them. The agent only reports them, because they may still serve traffic.
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::{attr, be32, nfgen_header, text};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;

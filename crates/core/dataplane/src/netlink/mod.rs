@@ -3,11 +3,10 @@
 
 use std::net::IpAddr;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_netlink::request::Request;
 use weft_netlink::route::{self, Mac};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
-use weft_netlink::uapi::{NLM_F_CREATE, NUD_INCOMPLETE, RTM_NEWNEIGH};
+use weft_netlink::uapi::{NETLINK_ROUTE, NLM_F_CREATE, NUD_INCOMPLETE, RTM_NEWNEIGH};
 use weft_proto::Family;
 
 use crate::error::{DataplaneError, netlink_error};

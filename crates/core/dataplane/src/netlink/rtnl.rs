@@ -12,38 +12,29 @@
 //! - nftables, which is a different protocol.
 //! - Link and neighbor dumps, which include foreign devices. The typed decoder skips messages that
 //!   it does not understand, and a skipped device would look deleted.
+//! - Address dumps. rtnetlink discards the rest of a dump once a concurrent change has interrupted it.
 
-use std::collections::BTreeSet;
-use std::future::poll_fn;
 use std::io;
-use std::net::Ipv6Addr;
-use std::num::NonZero;
+use std::net::{IpAddr, Ipv6Addr};
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::Stream;
 use ipnet::IpNet;
-use rtnetlink::packet_core::{
-    ErrorMessage, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
-};
-use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeader, AddressMessage,
-};
+use rtnetlink::packet_core::ExtendedAckAttribute;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use rtnetlink::packet_route::link::{BridgeStpState, LinkMessage};
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::AsyncSocket;
-use rtnetlink::{Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan};
+use rtnetlink::{
+    AddressMessageBuilder, Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan,
+};
 use tokio::runtime::{Builder, Runtime};
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use weft_proto::names::VNI;
 
 use crate::model::{LinkKind, LinkSpec, Mac};
 use crate::tunnels::{TUNNEL_TTL, VXLAN6};
 use weft_netlink::socket::NetlinkError;
-use weft_netlink::uapi::{NLMSG_HDRLEN, NLMSGERR_ATTR_MSG};
-use weft_netlink::{codec, dump_retry};
 
 /// The kernel processes a request while it is being sent. A reply that has not arrived after this
 /// long was dropped for lack of memory.
@@ -58,8 +49,6 @@ pub(crate) struct Rtnl {
     runtime: Runtime,
     handle: Handle,
     port: u32,
-    /// The task that sends and receives messages.
-    connection: JoinHandle<()>,
     /// Whether the connection is dead and must be reopened.
     broken: bool,
 }
@@ -69,16 +58,14 @@ impl Rtnl {
     pub(crate) fn open() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
         let entered = runtime.enter();
-        let (mut connection, handle, _) = rtnetlink::new_connection()?;
-        // The `NLMSG_DONE` message carries the flag that marks an interrupted dump.
-        connection.set_forward_done(true);
-        let socket = connection.socket_mut().socket_mut();
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        let socket = connection.socket_ref().socket_ref();
         let port = socket.bind_auto()?.port_number();
         let _ = socket.set_ext_ack(true);
         let _ = socket.set_cap_ack(true);
-        let connection = runtime.spawn(connection);
+        runtime.spawn(connection);
         drop(entered);
-        Ok(Self { runtime, handle, port, connection, broken: false })
+        Ok(Self { runtime, handle, port, broken: false })
     }
 
     /// Reopens the connection if it is broken. Called before every request.
@@ -91,9 +78,6 @@ impl Rtnl {
 
     /// Converts a reply to a result and detects a broken connection. Called after every request.
     fn check_reply<T>(&mut self, reply: Result<T, Error>) -> Result<T, NetlinkError> {
-        // If the connection closes before the reply arrives, rtnetlink reports the change as
-        // successful.
-        let reply = if self.connection.is_finished() { Err(Error::RequestFailed) } else { reply };
         self.broken = reply.as_ref().is_err_and(|e| !matches!(e, Error::NetlinkError(_)));
         reply.map_err(|e| to_kernel_error(&e))
     }
@@ -103,27 +87,12 @@ impl Rtnl {
         self.port
     }
 
-    /// Returns all addresses, grouped by device and family.
-    pub(crate) fn addresses(&mut self) -> Result<Vec<AddressMessage>, NetlinkError> {
-        dump_retry::merge_interrupted(|found| self.dump_addresses(found), merge_addresses)
-    }
-
-    /// Dumps the addresses into `out`. Avoids `Handle::address().get()`, because it discards the
-    /// header with `NLM_F_DUMP_INTR`.
-    fn dump_addresses(&mut self, out: &mut Vec<AddressMessage>) -> Result<(), NetlinkError> {
-        let all = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        let mut request = NetlinkMessage::from(all);
-        request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-        self.reconnect_if_broken()?;
-        let found = self.runtime.block_on(collect_dump(&mut self.handle, request, out));
-        if self.check_reply(found)? { Err(NetlinkError::interrupted()) } else { Ok(()) }
-    }
-
     /// Creates a weft device and brings it up.
     pub(crate) fn add_link(&mut self, name: &str, spec: &LinkSpec) -> Result<(), NetlinkError> {
         self.run(async |handle| match spec.kind {
             LinkKind::Bridge => {
                 let bridge = LinkBridge::new(name)
+                    .up()
                     .address(spec.mac.to_vec())
                     .stp_state(BridgeStpState::Disabled)
                     // The bridge floods nothing, so multicast snooping is not needed.
@@ -141,38 +110,36 @@ impl Rtnl {
     /// Sets a link's MAC. The kernel flushes the link's neighbor entries even if the MAC is
     /// unchanged.
     pub(crate) fn set_mac(&mut self, index: u32, mac: Mac) -> Result<(), NetlinkError> {
-        let link = LinkUnspec::new_with_index(index).address(mac.to_vec()).build();
+        let link = LinkUnspec::new_with_ifindex(index).address(mac.to_vec()).build();
         self.run(async |handle| handle.link().change(link).execute().await)
     }
 
     /// Sets a link's MTU and brings it up.
     pub(crate) fn set_link(&mut self, index: u32, spec: &LinkSpec) -> Result<(), NetlinkError> {
-        let link = LinkUnspec::new_with_index(index).mtu(spec.mtu).up().build();
+        let link = LinkUnspec::new_with_ifindex(index).mtu(spec.mtu).up().build();
         self.run(async |handle| handle.link().change(link).execute().await)
     }
 
     pub(crate) fn del_link(&mut self, index: u32) -> Result<(), NetlinkError> {
-        self.run(async |handle| handle.link().del(index).execute().await)
+        self.run(async |handle| handle.link().del_ifindex(index).execute().await)
     }
 
     /// Adds an address without a route to its prefix.
     pub(crate) fn add_addr(&mut self, index: u32, net: IpNet) -> Result<(), NetlinkError> {
-        self.run(async |handle| {
-            let mut add = handle.address().add(index, net.addr(), net.prefix_len());
-            let message = add.message_mut();
-            let mut flags = AddressFlags::Noprefixroute;
-            if net.addr().is_ipv6() {
-                flags |= AddressFlags::Nodad;
-            }
-            message.attributes.retain(|a| !matches!(a, AddressAttribute::Broadcast(_)));
-            message.attributes.push(AddressAttribute::Flags(flags));
-            add.execute().await
-        })
+        let mut flags = AddressFlags::NoPrefixRoute;
+        if net.addr().is_ipv6() {
+            flags |= AddressFlags::NoDad;
+        }
+        let address = AddressMessageBuilder::<IpAddr>::new().address(net.addr(), net.prefix_len());
+        let mut message = address.ifindex(index).flags(flags).build();
+        message.attributes.retain(|a| !matches!(a, AddressAttribute::Broadcast(_)));
+        self.run(async |handle| handle.address().add(message).execute().await)
     }
 
     pub(crate) fn del_addr(&mut self, index: u32, net: IpNet) -> Result<(), NetlinkError> {
         let mut message = AddressMessage::default();
-        message.header = AddressHeader { prefix_len: net.prefix_len(), index, ..message.header };
+        message.header.index = index;
+        message.header.prefix_len = net.prefix_len();
         message.header.family =
             if net.addr().is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet };
         message.attributes.push(AddressAttribute::Local(net.addr()));
@@ -186,58 +153,6 @@ impl Rtnl {
         self.reconnect_if_broken()?;
         let result = self.runtime.block_on(with_reply_timeout(call(&self.handle)));
         self.check_reply(result.flatten())
-    }
-}
-
-/// Merges the result of a repeated dump into `all`, without duplicates.
-fn merge_addresses(all: &mut Vec<AddressMessage>, found: Vec<AddressMessage>) {
-    let group_key =
-        |address: &AddressMessage| (address.header.index, u8::from(address.header.family));
-    let ip = |attribute: &AddressAttribute| match attribute {
-        AddressAttribute::Address(ip) | AddressAttribute::Local(ip) => Some(*ip),
-        _ => None,
-    };
-    let identity = |address: &AddressMessage| {
-        let ips: Vec<_> = address.attributes.iter().filter_map(ip).collect();
-        (group_key(address), address.header.prefix_len, ips)
-    };
-    let known: BTreeSet<_> = all.iter().map(identity).collect();
-    all.extend(found.into_iter().filter(|address| !known.contains(&identity(address))));
-    all.sort_by_key(group_key);
-}
-
-/// Runs a dump and appends the results to `out`. Returns true if a concurrent change interrupted
-/// the dump.
-async fn collect_dump(
-    handle: &mut Handle,
-    request: NetlinkMessage<RouteNetlinkMessage>,
-    out: &mut Vec<AddressMessage>,
-) -> Result<bool, Error> {
-    let mut replies = pin!(handle.request(request)?);
-    let mut interrupted = false;
-    loop {
-        // Replies arrive by the hundreds, so only start a timer when none is ready.
-        let ready = poll_fn(|cx| Poll::Ready(replies.as_mut().poll_next(cx))).await;
-        let next = match ready {
-            Poll::Ready(next) => next,
-            Poll::Pending => {
-                with_reply_timeout(poll_fn(|cx| replies.as_mut().poll_next(cx))).await?
-            }
-        };
-        let Some(reply) = next else { return Err(Error::RequestFailed) };
-        interrupted |= reply.header.flags & NLM_F_DUMP_INTR != 0;
-        match reply.payload {
-            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(found)) => out.push(found),
-            NetlinkPayload::Done(done) if done.code == 0 => return Ok(interrupted),
-            // The dump has failed after it started.
-            NetlinkPayload::Done(done) => {
-                let mut error = ErrorMessage::default();
-                error.code = NonZero::new(done.code);
-                return Err(Error::NetlinkError(error));
-            }
-            NetlinkPayload::Error(e) => return Err(Error::NetlinkError(e)),
-            _ => {}
-        }
     }
 }
 
@@ -282,20 +197,18 @@ fn no_reply_error() -> NetlinkError {
 
 fn to_kernel_error(error: &Error) -> NetlinkError {
     let Error::NetlinkError(message) = error else { return no_reply_error() };
-    // With capped ACKs, the payload is the request's header followed by the extended ACK
-    // attributes.
-    let text =
-        message.header.get(NLMSG_HDRLEN..).and_then(|tlvs| codec::attr(tlvs, NLMSGERR_ATTR_MSG));
-    NetlinkError {
-        seq: 0,
-        errno: message.raw_code().saturating_neg(),
-        text: text.map(codec::text).unwrap_or_default(),
-    }
+    let text = message.extended_ack.iter().find_map(|attribute| match attribute {
+        ExtendedAckAttribute::Msg(text) => Some(text.clone()),
+        _ => None,
+    });
+    NetlinkError { seq: 0, errno: message.code.saturating_neg(), text: text.unwrap_or_default() }
 }
 
 #[cfg(test)]
 mod tests {
     use std::future::pending;
+
+    use nix::libc::ENODEV;
 
     use super::*;
     use weft_testkit::Ns;
@@ -305,15 +218,13 @@ mod tests {
     fn unresponsive_connection_is_replaced() {
         Ns::new("silence").run(|| {
             let mut rtnl = Rtnl::open().unwrap();
-            let count = |rtnl: &mut Rtnl| rtnl.addresses().unwrap().len();
-            let initial = count(&mut rtnl);
-            rtnl.connection.abort();
-            assert_eq!(rtnl.addresses().unwrap_err(), no_reply_error());
-            assert_eq!(count(&mut rtnl), initial);
-            // The outcome of the change is unknown. No device has this index.
-            rtnl.connection.abort();
-            assert_eq!(rtnl.del_link(u32::MAX), Err(no_reply_error()));
-            assert_eq!(count(&mut rtnl), initial);
+            // No device has this index.
+            let request = |rtnl: &mut Rtnl| rtnl.del_link(1_000_000).unwrap_err();
+            assert_eq!(request(&mut rtnl).errno, ENODEV);
+            // Dropping the runtime ends the connection's task.
+            rtnl.runtime = Builder::new_current_thread().enable_time().build().unwrap();
+            assert_eq!(request(&mut rtnl), no_reply_error());
+            assert_eq!(request(&mut rtnl).errno, ENODEV);
             // Simulate a slow send. The paused clock advances whenever the runtime is idle.
             rtnl.runtime.block_on(async { tokio::time::pause() });
             let late = rtnl.run(async |_| {
@@ -324,7 +235,18 @@ mod tests {
             // The reply never arrives.
             let no_reply = rtnl.run(async |_| pending::<Result<(), Error>>().await);
             assert_eq!(no_reply, Err(no_reply_error()));
-            assert_eq!(count(&mut rtnl), initial);
+            assert_eq!(request(&mut rtnl).errno, ENODEV);
+        });
+    }
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "needs root")]
+    fn a_rejected_request_has_the_message_of_the_kernel() {
+        Ns::new("rejected").run(|| {
+            let net = "192.0.2.1/24".parse().unwrap();
+            let error = Rtnl::open().unwrap().add_addr(1_000_000, net).unwrap_err();
+            assert_eq!(error.errno, ENODEV);
+            assert!(error.text.contains("Device not found"), "{error}");
         });
     }
 }

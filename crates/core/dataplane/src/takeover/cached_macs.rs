@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_nftables::chain::{ChainSpec, Fingerprint};
 use weft_nftables::layout::{Stage, tables};
 use weft_nftables::table::TableId;

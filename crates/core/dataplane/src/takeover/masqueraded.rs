@@ -8,7 +8,6 @@
 //! takes a few microseconds, during which a packet may be lost.
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::conntrack::uapi::{IP_CT_TCP_FLAG_BE_LIBERAL, IPS_SRC_NAT};
 use weft_netlink::conntrack::{self, Entry, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};

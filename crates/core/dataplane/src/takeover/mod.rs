@@ -31,7 +31,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::libc::EBUSY;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, bridge_mac, host_ifname};
@@ -394,7 +393,7 @@ impl Migrator {
     /// Pins the bridge's current MAC, which its pods have cached. Unless it is set explicitly, a
     /// bridge takes the MAC of one of its ports.
     fn pin_bridge_mac(&self, bridge: &str) -> Change {
-        let mac = self.links.get(bridge).map(|link| link.mac).unwrap_or_default();
+        let mac = self.links.get(bridge).map_or_default(|link| link.mac);
         let (what, request) = self.set_link(bridge, "pin the MAC address");
         (what, request.attr(IFLA_ADDRESS, mac))
     }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_XFRM};
 use weft_proto::Family;
 
 use super::cached_macs::Devices;

@@ -4,7 +4,6 @@ use super::ns::Start as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_nftables::layout::tables::NFT_TABLE;
 use weft_proto::api::{Health, Reason};
 use weft_proto::id::NodeId;
@@ -13,7 +12,9 @@ use super::ns::{apply_intent, attach, pod, stop, web_port, wire};
 use crate::intent::{Intent, PeerIntent};
 use crate::{DataplaneConfig, cleanup, overlaps};
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::{NFT_MSG_DELTABLE, NFT_MSG_NEWTABLE, NFT_TABLE_F_OWNER, NLM_F_CREATE};
+use weft_netlink::uapi::{
+    NETLINK_NETFILTER, NFT_MSG_DELTABLE, NFT_MSG_NEWTABLE, NFT_TABLE_F_OWNER, NLM_F_CREATE,
+};
 use weft_nftables::batch::Batch;
 use weft_testkit::{Ns, block_on, eventually};
 

@@ -5,7 +5,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_GENERIC;
 use weft_proto::Family;
 use weft_proto::names::WIREGUARD;
 

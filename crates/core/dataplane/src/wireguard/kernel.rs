@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::slice;
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc::{EAFNOSUPPORT, EEXIST, EINVAL, ENODEV, ENOENT, EOPNOTSUPP, ESRCH};
 use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL, WIREGUARD};

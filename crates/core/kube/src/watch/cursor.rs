@@ -265,7 +265,7 @@ fn exponential_backoff(times: u32) -> Duration {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use weft_proto::id::NodeId;
 
@@ -28,11 +28,11 @@ pub fn select_dials(
     connected: usize,
     full_mesh: bool,
     capacity: usize,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> Vec<NodeId> {
     let needed = if full_mesh { missing.len() } else { MIN_NEIGHBORS.saturating_sub(connected) };
     let count = needed.min(capacity).min(MAX_DIALS_PER_ROUND);
-    let chosen: Vec<_> = missing.choose_multiple(rng, count).copied().collect();
+    let chosen: Vec<_> = missing.sample(rng, count).copied().collect();
     // In a full mesh the node with the smaller id dials. The other node also dials occasionally,
     // because NAT may block the first. In a large cluster two nodes rarely select each other.
     chosen.into_iter().filter(|node| !full_mesh || me < *node || rng.random_ratio(1, 4)).collect()

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use foca::{
     AccumulatingRuntime, Codec, Config, Foca, Member, Message, NoCustomBroadcast, State, Timer,
 };
-use rand10::SeedableRng;
-use rand10::rngs::SmallRng;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 

@@ -189,7 +189,7 @@ pub(crate) fn merge_records(state: &State, conn: &Conn, mut records: Vec<NodeRec
 fn random_peers(state: &State, count: usize, except: Option<NodeId>) -> Vec<Arc<Conn>> {
     let mut all = lock(&state.transport.pool).all();
     all.retain(|c| Some(c.node) != except);
-    all.choose_multiple(&mut rand::rng(), count).cloned().collect()
+    all.sample(&mut rand::rng(), count).cloned().collect()
 }
 
 /// Pushes new records to peers.

@@ -183,7 +183,7 @@ fn tls_rejects_missing_key_certificate_forged_key_and_wrong_alpn() {
             true
         }
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tls::crypto_provider());
     let any_key = Arc::new(tls::AnyKeyVerifier(Arc::clone(&provider)));
     let builder = || {
         rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))

@@ -206,9 +206,15 @@ pub(crate) struct QuicConfigs {
     pub(crate) client: quinn::ClientConfig,
 }
 
+/// Returns the cryptography of the mesh.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but weft uses it throughout")]
+pub(crate) fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Builds the QUIC configurations for an identity.
 pub(crate) fn configs(identity: &Identity) -> Result<QuicConfigs, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let key = rustls::crypto::ring::sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(
         identity.pkcs8().to_vec(),
     ))?;

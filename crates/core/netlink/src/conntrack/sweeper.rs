@@ -6,11 +6,10 @@ use std::net::IpAddr;
 use std::sync::mpsc;
 use std::time::Instant;
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-
 use super::{Entry, Filter, delete, dump, local_addresses};
 use crate::socket::{NetlinkError, NetlinkSocket};
 use crate::thread::DEBOUNCE_DELAY;
+use crate::uapi::{NETLINK_NETFILTER, NETLINK_ROUTE};
 
 /// The pause after a sweep, as a multiple of its duration. It limits the CPU use under churn.
 const PAUSE_FACTOR: u32 = 3;

@@ -1,6 +1,6 @@
 use std::net::SocketAddr;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use crate::uapi::NETLINK_NETFILTER;
 use nix::libc::{EEXIST, EINVAL};
 use weft_testkit::Ns;
 

@@ -1,6 +1,5 @@
 //! Tests of the decoder. Those for both variants of iptables are in `weft-dataplane`.
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::socket::NetlinkSocket;
 use weft_netlink::uapi::*;
 use weft_testkit::Ns;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use rand::seq::IndexedRandom;
 use weft_proto::id::NodeId;
 
@@ -216,7 +216,7 @@ impl Paths {
         now: Duration,
         busy: &BTreeSet<NodeId>,
         members: &dyn Members,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) {
         self.peers.retain(|node, _| members.is_alive(*node));
         self.suspects_probed = 0;
@@ -253,7 +253,7 @@ impl Paths {
         now: Duration,
         node: NodeId,
         sizes: &[bool],
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) {
         let peer = self.peers.entry(node).or_default();
         if self.trials.contains_key(&node)
@@ -275,7 +275,7 @@ impl Paths {
         (to, via): (NodeId, Via),
         large: bool,
         timeout: Option<Duration>,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) {
         let lossy = self.trials.get(&to).is_some_and(Trial::is_direct_lossy);
         let probe =
@@ -338,7 +338,7 @@ impl Paths {
         &mut self,
         now: Duration,
         members: &dyn Members,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Vec<Probe> {
         self.expire(now);
         while self.suspects_probed < MAX_SUSPECT_PROBES
@@ -393,7 +393,7 @@ impl Paths {
         });
     }
 
-    fn start_trials(&mut self, now: Duration, members: &dyn Members, rng: &mut dyn RngCore) {
+    fn start_trials(&mut self, now: Duration, members: &dyn Members, rng: &mut dyn Rng) {
         while self.trials.len() < MAX_CONCURRENT_TRIALS
             && self.futile_drained_at < now + FUTILE_TRIAL_BURST * Duration::from_secs(1)
             && let Some(node) = self.failing.pop_first()
@@ -409,12 +409,7 @@ impl Paths {
     }
 
     /// Returns the alternative paths to `node` that are to be compared with the one in use.
-    fn candidates(
-        &mut self,
-        node: NodeId,
-        members: &dyn Members,
-        rng: &mut dyn RngCore,
-    ) -> Vec<Via> {
+    fn candidates(&mut self, node: NodeId, members: &dyn Members, rng: &mut dyn Rng) -> Vec<Via> {
         let used = self.via(node);
         let mut relays = members.relays();
         let reached =
@@ -425,7 +420,7 @@ impl Paths {
         let proven = self.detours.values().copied().collect::<Vec<_>>().choose(rng).copied();
         let known = hint.into_iter().chain(proven).filter(|relay| relays.contains(relay));
         let mut chosen = Vec::new();
-        for relay in known.chain(relays.choose_multiple(rng, MAX_TRIAL_RELAYS).copied()) {
+        for relay in known.chain(relays.sample(rng, MAX_TRIAL_RELAYS).copied()) {
             if chosen.len() < MAX_TRIAL_RELAYS && !chosen.contains(&Some(relay)) {
                 chosen.push(Some(relay));
             }

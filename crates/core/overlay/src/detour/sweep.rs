@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use weft_proto::id::NodeId;
 
 use crate::probe::SOURCE_PORTS;
@@ -130,7 +130,7 @@ impl PortSweeps {
         now: Duration,
         is_direct: impl Fn(NodeId) -> bool,
         next_peer: impl FnOnce(Option<NodeId>) -> Option<NodeId>,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Vec<(NodeId, u64)> {
         let mut probes = Vec::new();
         if now >= self.next_sample {
@@ -207,7 +207,7 @@ impl PortSweeps {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::probe::port_index;

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
@@ -229,7 +229,7 @@ impl KeyExchange {
             let count = if from.is_some() { KEY_GOSSIP_FANOUT } else { usize::MAX };
             for chunk in keys.chunks(MAX_STATEMENTS_PER_MESSAGE) {
                 let Ok(frame) = Frame::new(&TunnelKeys { keys: chunk.to_vec() }) else { continue };
-                for node in others.choose_multiple(&mut machine::rng(), count) {
+                for node in others.sample(&mut machine::rng(), count) {
                     self.net.notify(*node, frame.clone());
                 }
             }
@@ -286,7 +286,7 @@ impl KeyExchange {
         // A node is the best source for its own statement.
         let near: Vec<NodeId> =
             due.iter().filter(|node| neighbours.contains(node)).copied().collect();
-        let near = near.choose_multiple(&mut machine::rng(), MAX_DIRECT_REQUESTS);
+        let near = near.sample(&mut machine::rng(), MAX_DIRECT_REQUESTS);
         let mut requests: Vec<_> = near.map(|node| (*node, vec![*node])).collect();
         let nodes = [due, checked].concat();
         if !nodes.is_empty() {

@@ -104,7 +104,7 @@ impl KeyStore {
     /// Returns up to `limit` randomly chosen nodes whose statement (signed WireGuard key) is
     /// stored.
     pub(crate) fn random_nodes(&self, limit: usize) -> Vec<NodeId> {
-        self.known.keys().copied().choose_multiple(&mut machine::rng(), limit)
+        self.known.keys().copied().sample(&mut machine::rng(), limit)
     }
 
     /// Returns the stored statements (signed WireGuard keys) of the requested nodes.

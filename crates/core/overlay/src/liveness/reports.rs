@@ -94,7 +94,7 @@ impl ReportRelay {
         let Ok(frame) = Frame::new(&SilentKernel { hops_left, ..report }) else { return };
         let mut neighbors = self.mesh.neighbors();
         neighbors.retain(|node| ![from, report.node].contains(node));
-        for node in neighbors.choose_multiple(&mut rand::rng(), MAX_RECIPIENTS) {
+        for node in neighbors.sample(&mut rand::rng(), MAX_RECIPIENTS) {
             self.mesh.notify(*node, frame.clone());
         }
     }

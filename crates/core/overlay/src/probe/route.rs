@@ -2,10 +2,9 @@
 
 use std::net::IpAddr;
 
-use nix::libc::NETLINK_ROUTE;
 use weft_netlink::route::{Route, get_route};
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::RTM_F_FIB_MATCH;
+use weft_netlink::uapi::{NETLINK_ROUTE, RTM_F_FIB_MATCH};
 use weft_proto::names::RT_PROTOCOL;
 
 /// Returns true if packets from `source` to `destination` take one of weft's routes. Checks the
@@ -13,8 +12,8 @@ use weft_proto::names::RT_PROTOCOL;
 pub(super) fn is_routed_by_weft(source: IpAddr, destination: IpAddr) -> bool {
     let request = get_route(destination, Some(source), None, RTM_F_FIB_MATCH);
     // The lookup fails for a blackhole or unreachable route.
-    let lookup = NetlinkSocket::open(NETLINK_ROUTE as isize)
-        .map(|mut netlink| netlink.query(&request, Route::parse));
+    let lookup =
+        NetlinkSocket::open(NETLINK_ROUTE).map(|mut netlink| netlink.query(&request, Route::parse));
     let is_routed =
         matches!(&lookup, Ok(Ok(routes)) if routes.iter().any(|it| it.protocol == RT_PROTOCOL));
     if !is_routed {

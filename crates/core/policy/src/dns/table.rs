@@ -7,7 +7,6 @@ use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::octets;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;

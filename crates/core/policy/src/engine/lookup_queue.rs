@@ -50,7 +50,7 @@ impl LookupQueue {
     pub(super) fn add(&self, more: impl IntoIterator<Item = IpAddr>, occasion: Occasion) {
         let mut addresses = lock(&self.addresses);
         let capacity = MAX_QUEUED_ADDRESSES.saturating_sub(addresses.len());
-        for address in more.into_iter().choose_multiple(&mut rand::rng(), capacity) {
+        for address in more.into_iter().sample(&mut rand::rng(), capacity) {
             let queued = addresses.entry(address).or_insert(occasion);
             *queued = occasion.max(*queued);
         }

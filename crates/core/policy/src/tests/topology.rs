@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
-
 use super::states::ip;
 use crate::nft::elements::key_address;
 use crate::nft::kernel;
@@ -15,6 +13,7 @@ use crate::nft::layout::{Families, layout};
 use crate::nft::model::{Edit, Observed, diff};
 use crate::state::PolicyState;
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_testkit::Ns;
 
 pub(super) const BOTH: Families = Families { v4: true, v6: true };

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, from_value, json};
 use weft_config::{Flags, MapEnv};
 use weft_kube::services::{ServiceChanges, ServiceIndex};

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_dataplane::foreign::reverse_path::{
     find_marked_families, find_strict_families, has_marked_legacy_check, is_relevant_event,
 };
 use weft_netlink::events::{Events, Source};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_proto::Family;
 
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(5);

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_netlink::events::{Events, Source};
 use weft_netlink::route::{self, Link, Route};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};

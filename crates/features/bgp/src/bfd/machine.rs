@@ -3,7 +3,7 @@
 use std::mem;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 
 use super::packet::{Packet, State};
@@ -34,7 +34,7 @@ pub(super) struct BfdMachine {
 }
 
 impl BfdMachine {
-    pub(super) fn new(config: BfdConfig, rng: &mut impl Rng) -> Self {
+    pub(super) fn new(config: BfdConfig, rng: &mut impl RngExt) -> Self {
         Self {
             config,
             discriminator: rng.random_range(1..=u32::MAX),
@@ -93,7 +93,7 @@ impl BfdMachine {
     }
 
     /// Runs the timers, and returns a packet to send. Call it until it returns None.
-    pub(super) fn poll(&mut self, now: Instant, rng: &mut impl Rng) -> Option<Packet> {
+    pub(super) fn poll(&mut self, now: Instant, rng: &mut impl RngExt) -> Option<Packet> {
         if self.remote.take_if(|(_, deadline)| *deadline <= now).is_some()
             && matches!(self.state, State::Init | State::Up)
         {

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc::{EADDRNOTAVAIL, EEXIST, ENOENT, ESRCH};
 use weft_netlink::request::Request;
 use weft_netlink::route::{self, Address, Link, Mac, Route, RouteSpec};

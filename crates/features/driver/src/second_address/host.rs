@@ -7,7 +7,6 @@ use std::sync::Mutex;
 
 use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc::{EEXIST, EINVAL, ENOENT, ESRCH};
 use weft_bpf::gateway::Translation;
 use weft_host::lock;

@@ -6,7 +6,6 @@
 
 use anyhow::{Context, Result};
 use ipnet::IpNet;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::libc::{EADDRNOTAVAIL, ENOENT, EOPNOTSUPP, ESRCH};
 use weft_netlink::route::{self, Link, Route, RouteSpec};
 use weft_netlink::socket::{NetlinkSocket, ignore_errnos};

@@ -94,7 +94,7 @@ impl Firewall {
         let view = self.observer.mesh.view();
         let running =
             self.observer.mesh.neighbors().into_iter().filter(|node| view.is_alive(*node));
-        let peers = running.choose_multiple(&mut machine::rng(), FANOUT);
+        let peers = running.sample(&mut machine::rng(), FANOUT);
         let summary = self.view.borrow().summary.clone();
         self.exchange(peers, Query { summary, is_follow_up: false }).await
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_testkit::firewall_model::{Api, Event, Model, OBJECTS, PORTS};
 
 use super::{MINUTE, admits, syn};

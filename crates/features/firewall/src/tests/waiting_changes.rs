@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::{MINUTE, admits, parse, syn};
@@ -37,7 +37,7 @@ enum Event {
 }
 
 fn random_spec(rng: &mut StdRng) -> Value {
-    let admins = Vec::from_iter(CLIENTS.choose_multiple(rng, 2).map(|it| format!("10.0.0.{it}")));
+    let admins = Vec::from_iter(CLIENTS.sample(rng, 2).map(|it| format!("10.0.0.{it}")));
     let ports = PORTS[1..].iter().filter(|_| rng.random());
     let allow = Vec::from_iter(ports.map(|port| json!({"ports": [port], "from": ["10.0.0.0/24"]})));
     json!({"mode": "Enforce", "adminFrom": admins[..rng.random_range(1..=2)], "allow": allow})

@@ -7,12 +7,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use tokio::sync::mpsc::Sender;
 use weft_config::{Config, ServiceProxyMode};
 use weft_host::{aligned_timer, lock, machine};
 use weft_kube::proxy::{HEALTH_PORT, METRICS_PORT, fetch_has_synced, fetch_node_port_settings};
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
 

@@ -4,11 +4,11 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
-use nix::libc::NETLINK_NETFILTER;
 use weft_dataplane::{FlowBytes, FlowHistory, FlowKey, Flows as FastFlows};
 use weft_netlink::conntrack::uapi::IPS_SEEN_REPLY;
 use weft_netlink::conntrack::{self, Entry, Filter, Tuple};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
+use weft_netlink::uapi::NETLINK_NETFILTER;
 
 /// An address and a port. The port is 0 for protocols without ports.
 pub(super) type Socket = (IpAddr, u16);
@@ -48,7 +48,7 @@ pub(super) fn dump(
     is_probe: impl Fn(&Tuple) -> bool,
     each: impl FnMut(&Connection),
 ) -> Result<(), NetlinkError> {
-    let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
+    let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let read_conntrack = |each: EachEntry<'_>| {
         conntrack::dump(&mut netfilter, Filter::All, |entry| {
             if !is_probe(&entry.original) {

@@ -8,7 +8,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use nix::libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpSocket;
 use weft_dataplane::aliases::relayed_address;
@@ -18,7 +17,9 @@ use weft_netlink::packet_socket::PacketSocket;
 use weft_netlink::route::{self, Link, Mac, Neighbor, Route};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::tcp_segment::{ACK, RST, SYN, Segment, address_bytes, ethertype};
-use weft_netlink::uapi::{IPPROTO_TCP, RTM_DELNEIGH, RTM_GETNEIGH, RTN_UNICAST};
+use weft_netlink::uapi::{
+    IPPROTO_TCP, NETLINK_NETFILTER, NETLINK_ROUTE, RTM_DELNEIGH, RTM_GETNEIGH, RTN_UNICAST,
+};
 use weft_proto::Family;
 use weft_proto::names::{VXLAN, format_mac};
 
@@ -96,7 +97,7 @@ pub(crate) async fn send(diagnostics: &Diagnostics, to: SocketAddr) -> Result<Pr
 
 fn probe(to: SocketAddr) -> Result<ProbeReport, String> {
     let address = to.ip();
-    let mut netlink = NetlinkSocket::open(NETLINK_ROUTE as isize).map_err(|why| why.to_string())?;
+    let mut netlink = NetlinkSocket::open(NETLINK_ROUTE).map_err(|why| why.to_string())?;
     let routes = netlink.query(&route::get_route(address, None, None, 0), Route::parse);
     let route = routes.map_err(|why| format!("it has no route to {address}: {why}"))?.pop();
     let route = route.filter(|route| route.kind == RTN_UNICAST).unwrap_or_default();
@@ -233,7 +234,7 @@ pub(crate) async fn read_deliveries(
     Connections { from, ports, to }: Connections,
 ) -> Result<Deliveries, String> {
     let read = move || {
-        let mut socket = NetlinkSocket::open(NETLINK_NETFILTER as isize)?;
+        let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
         let find = |port| {
             let tuple = Tuple::new(IPPROTO_TCP, (from, port).into(), to);
             let entry = conntrack::get(&mut socket, tuple).ok()??;

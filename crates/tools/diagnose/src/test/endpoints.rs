@@ -12,7 +12,7 @@ use weft_netlink::socket::NetlinkSocket;
 pub(super) fn read_endpoints(
     connections: &[(SocketAddr, SocketAddr)],
 ) -> BTreeMap<SocketAddr, SocketAddr> {
-    let Ok(mut socket) = NetlinkSocket::open(NETLINK_NETFILTER as isize) else {
+    let Ok(mut socket) = NetlinkSocket::open(NETLINK_NETFILTER) else {
         return BTreeMap::new();
     };
     let read = |&(from, to): &(SocketAddr, SocketAddr)| {

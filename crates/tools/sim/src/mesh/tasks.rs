@@ -142,9 +142,7 @@ pub(super) async fn maintain_loop(mesh: Arc<SimMesh>) {
         let dense = live < MAX_FULL_MESH_SIZE;
         let dial_count = if dense { missing.len() } else { MIN_NEIGHBORS.saturating_sub(have) };
         let mut rng = machine::rng();
-        for node in
-            missing.into_iter().choose_multiple(&mut rng, dial_count.min(MAX_DIALS_PER_ROUND))
-        {
+        for node in missing.into_iter().sample(&mut rng, dial_count.min(MAX_DIALS_PER_ROUND)) {
             if mesh.me < node || rng.random_ratio(1, 4) {
                 let mesh = Arc::clone(&mesh);
                 spawn(async move {

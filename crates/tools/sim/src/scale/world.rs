@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{LedgerHead, MemberState, NodeRecord};
 
@@ -472,7 +472,7 @@ impl World {
                 self.hosts[host].conns.keys().filter(|n| Some(**n) != from).copied().collect();
             for chunk in records.chunks(MAX_RUMOR_RECORDS) {
                 let rumor = Msg::rumor(chunk);
-                for peer in peers.choose_multiple(&mut self.rng, count) {
+                for peer in peers.sample(&mut self.rng, count) {
                     self.send(host, *peer, rumor.clone());
                 }
             }

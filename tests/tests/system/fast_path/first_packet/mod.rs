@@ -12,11 +12,10 @@ use std::net::{SocketAddr, UdpSocket};
 use std::ops::Range;
 
 use anyhow::Context;
-use nix::libc::NETLINK_NETFILTER;
 use weft_lab::netns::Netns;
 use weft_netlink::conntrack::{self, Entry, Tuple};
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP};
+use weft_netlink::uapi::{IPPROTO_TCP, IPPROTO_UDP, NETLINK_NETFILTER};
 use weft_proto::Family;
 use weft_tests::services::echo::{Connection, Transport};
 use weft_tests::{Node, Result, WAIT_TIMEOUT, wait_until};
@@ -54,7 +53,7 @@ pub(super) fn conntrack_entry(node: &Node, tuple: Tuple) -> Result<Option<Entry>
 }
 
 fn open_netfilter(node: &Node) -> Result<NetlinkSocket> {
-    Ok(node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER as isize))??)
+    Ok(node.netns().run(|| NetlinkSocket::open(NETLINK_NETFILTER))??)
 }
 
 /// Returns the number of conntrack entries, except those of the node's canary.

@@ -103,7 +103,7 @@ impl Db {
         let step = || -> Result<Vec<Vec<u8>>, redb::Error> {
             let table = self.db.begin_read()?.open_table(LOG)?;
             let mut rows = Vec::new();
-            for row in table.range::<u64>((from, to))? {
+            for row in table.range((from, to))? {
                 rows.push(row?.1.value().to_vec());
             }
             Ok(rows)

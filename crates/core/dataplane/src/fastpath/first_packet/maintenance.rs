@@ -3,12 +3,12 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_bpf::connections::{ConnectionTable, PortFilter};
 use weft_bpf::layout::FLOW_TTL;
 use weft_netlink::conntrack::{self, Filter};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::thread;
+use weft_netlink::uapi::NETLINK_NETFILTER;
 
 use crate::fastpath::Flows;
 use crate::fastpath::handover::{Connections, read_conntrack_sysctl};

@@ -4,13 +4,12 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_bpf::connections::{Connection, ConnectionTable, Mode, State};
 use weft_host::lock;
 use weft_host::rate_limit::LogDedup;
 use weft_netlink::conntrack::{self, Entry};
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::IPPROTO_TCP;
+use weft_netlink::uapi::{IPPROTO_TCP, NETLINK_NETFILTER};
 
 use super::entries::{Timeouts, to_dated_entry, to_entry};
 use super::history::{FlowHistory, FlowKey, History, Removal};

@@ -1,13 +1,12 @@
 //! Tests of which chains exist and of the first match in each rule.
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_proto::id::NodeId;
 
 use super::super::transaction;
 use super::*;
 use crate::tests::ns::{pod, web_port};
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::NFT_CMP_NEQ;
+use weft_netlink::uapi::{NETLINK_NETFILTER, NFT_CMP_NEQ};
 use weft_nftables::fib::PRETENDED;
 use weft_nftables::read::expression::{Expression, Field, parse_expressions};
 use weft_testkit::Ns;

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use foca::{AccumulatingRuntime, Codec, Foca, Identity, Member, Message, State, Timer};
-use rand10::SeedableRng;
-use rand10::rngs::SmallRng;
-use rand10::seq::{IteratorRandom, SliceRandom};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use rand::seq::{IteratorRandom, SliceRandom};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::MemberState;
 

@@ -1,4 +1,4 @@
-use rand10::RngExt;
+use rand::RngExt;
 
 use super::*;
 

@@ -95,7 +95,7 @@ impl Cluster {
         let mut links: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
         for at in 0..count {
             let others = (0..count).filter(|other| *other != at);
-            let others = others.choose_multiple(&mut machine::rng(), more);
+            let others = others.sample(&mut machine::rng(), more);
             for other in others.into_iter().chain([(at + 1) % count]) {
                 let (a, b) = (identities[at].node(), identities[other].node());
                 for (from, to) in [(a, b), (b, a)] {

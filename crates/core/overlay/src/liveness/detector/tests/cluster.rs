@@ -8,7 +8,7 @@ use std::collections::BinaryHeap;
 use std::time::Instant;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use weft_mesh::dialling::density::MIN_NEIGHBORS;
 
 use super::*;
