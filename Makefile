@@ -324,14 +324,6 @@ release-check:
 weekly-check:
 	@bash tests/release-check --tier weekly
 
-# The toolchain comes from conda-forge, so that rustup's stay as they are.
-msrv: VERSION = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-msrv: TOOLCHAIN = $(WEFT_CACHE)/rust-$(VERSION)
-msrv:
-	@[ -x "$(TOOLCHAIN)/bin/cargo" ] || micromamba create --yes --quiet --prefix "$(TOOLCHAIN)" \
-	    --override-channels --channel conda-forge "rust=$(VERSION)"
-	PATH="$(TOOLCHAIN)/bin:$$PATH" CARGO_TARGET_DIR=target/msrv cargo check --locked --workspace --all-targets
-
 version:
 	@bash deploy/release/version $(NEW)
 
@@ -361,9 +353,9 @@ scripts: PYTHON_SOURCES := docs/book .ci/local_runner
 scripts:
 	@bash tests/setup.sh scripts
 	shellcheck --severity=warning $$(git ls-files | xargs grep -lE '^#!.*[ /](ba)?sh$$')
-	bash tests/pypi zizmor==1.32.0 zizmor --offline --quiet .github/workflows
-	bash tests/pypi ruff==0.17.8 ruff check --no-cache $(PYTHON_SOURCES)
-	bash tests/pypi ruff==0.17.8 ruff format --no-cache --check $(PYTHON_SOURCES)
+	bash tests/pypi zizmor==1.34.0 zizmor --offline --quiet .github/workflows
+	bash tests/pypi ruff==0.17.9 ruff check --no-cache $(PYTHON_SOURCES)
+	bash tests/pypi ruff==0.17.9 ruff format --no-cache --check $(PYTHON_SOURCES)
 	bash tests/pypi mypy==2.5.0 mypy --strict --cache-dir target/mypy $(PYTHON_SOURCES)
 	bash crates/core/api/page/check
 

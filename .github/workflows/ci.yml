@@ -21,7 +21,7 @@ jobs:
         stage: [checks, lint, simulator, tests, kubernetes]
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests create namespaces, load kernel modules, and leave orphans that PID 1 must reap. The disks
       # of their hosts need a file system that is not an overlay.
       options: >-
@@ -47,7 +47,7 @@ jobs:
             /usr/local/cargo/registry
             ~/.cache/weft
             target
-          key: ${{ matrix.stage }}-1.95.0-${{ hashFiles('Cargo.lock', 'tests/kubernetes/build', 'tests/engines/install') }}
+          key: ${{ matrix.stage }}-1.100.1-${{ hashFiles('Cargo.lock', 'tests/kubernetes/build', 'tests/engines/install') }}
       - name: Prepare the container
         run: bash .ci/prepare-container
       - name: Run the stage
@@ -72,5 +72,5 @@ jobs:
           persist-credentials: false
       - name: Build
         run: |
-          rustup toolchain install 1.95.0 --profile minimal
-          RUSTUP_TOOLCHAIN=1.95.0 bash deploy/release/macos.sh
+          rustup toolchain install 1.100.1 --profile minimal
+          RUSTUP_TOOLCHAIN=1.100.1 bash deploy/release/macos.sh

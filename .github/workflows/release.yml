@@ -50,7 +50,7 @@ jobs:
   advisories:
     needs: plan
     runs-on: ubuntu-24.04
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     timeout-minutes: 20
     permissions:
       contents: read
@@ -82,8 +82,8 @@ jobs:
           persist-credentials: false
       - name: Build
         run: |
-          rustup toolchain install 1.95.0 --profile minimal
-          RUSTUP_TOOLCHAIN=1.95.0 bash deploy/release/macos.sh
+          rustup toolchain install 1.100.1 --profile minimal
+          RUSTUP_TOOLCHAIN=1.100.1 bash deploy/release/macos.sh
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: macos
@@ -97,7 +97,7 @@ jobs:
     needs: macos
     runs-on: ubuntu-24.04
     # The build is reproducible: the same commit in this image yields identical artifacts.
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     timeout-minutes: 240
     permissions:
       contents: read

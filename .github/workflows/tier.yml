@@ -42,7 +42,7 @@ jobs:
     continue-on-error: ${{ matrix.suite == 'bench-check' }}
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests create namespaces, load kernel modules, and leave orphans that PID 1 must reap. The disks
       # of their hosts need a file system that is not an overlay.
       options: >-

@@ -109,7 +109,7 @@ impl PreviousCni {
 
     /// Returns the addresses that the plugin's pods use as their gateways.
     pub(crate) fn gateways(&self) -> Vec<IpNet> {
-        self.0.as_ref().map(TakeoverRecord::gateways).unwrap_or_default()
+        self.0.as_ref().map_or_default(TakeoverRecord::gateways)
     }
 
     /// Returns true if the plugin's daemon might still listen on `port`.

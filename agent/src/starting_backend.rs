@@ -156,7 +156,7 @@ impl MeshAgent for StartingBackend {
     }
 
     fn ledger(&self) -> Arc<Ledger> {
-        self.consensus.get().map(ConsensusHandle::ledger).unwrap_or_default()
+        self.consensus.get().map_or_default(ConsensusHandle::ledger)
     }
 
     fn kube(&self) -> Option<&Kube> {
@@ -180,7 +180,7 @@ impl StatusBackend for StartingBackend {
                 name: self.config.node_name.clone(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 commit: weft_host::build::commit().map(str::to_owned),
-                cluster: self.ledger().cluster().map(|it| it.to_string()).unwrap_or_default(),
+                cluster: self.ledger().cluster().map_or_default(|it| it.to_string()),
                 uptime_s: self.started.elapsed().as_secs(),
                 underlay: Vec::new(),
                 overlay: Vec::new(),

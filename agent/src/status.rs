@@ -112,7 +112,7 @@ impl StatusReporter {
                 name: self.config.node_name.clone(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 commit: weft_host::build::commit().map(str::to_owned),
-                cluster: ledger.cluster().map(|c| c.to_string()).unwrap_or_default(),
+                cluster: ledger.cluster().map_or_default(|c| c.to_string()),
                 uptime_s: self.started.elapsed().as_secs(),
                 underlay: self.underlay.clone(),
                 overlay: self.ipam.own_addresses(),

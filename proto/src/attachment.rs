@@ -95,7 +95,7 @@ impl Alias {
             return None;
         }
         let sanitize = |text: &str| text.chars().filter(char::is_ascii_graphic).collect::<String>();
-        let pod = self.pod.as_deref().map(sanitize).unwrap_or_default();
+        let pod = self.pod.as_deref().map_or_default(sanitize);
         // The UID can identify a pod whose name is truncated, but only together with the namespace.
         let min_pod_len = pod.find('/').map_or(1, |slash| slash + 2).min(pod.len());
         let uid = self.uid.as_deref().map(sanitize).filter(|uid| {

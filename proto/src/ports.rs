@@ -80,7 +80,7 @@ pub fn parse_address(text: &str) -> Option<SocketAddr> {
         8 => IpAddr::V4(Ipv4Addr::from(word(0)?)),
         32 => {
             let mut octets = [0; 16];
-            for (at, four) in octets.chunks_exact_mut(4).enumerate() {
+            for (at, four) in octets.as_chunks_mut::<4>().0.iter_mut().enumerate() {
                 four.copy_from_slice(&word(at)?);
             }
             IpAddr::V6(Ipv6Addr::from(octets)).to_canonical()
@@ -104,9 +104,11 @@ mod tests {
                 IpAddr::V4(ip) => ip.octets().to_vec(),
                 IpAddr::V6(ip) => ip.octets().to_vec(),
             };
-            let words = octets.chunks_exact(4).map(|four| {
-                format!("{:08X}", u32::from_ne_bytes([four[0], four[1], four[2], four[3]]))
-            });
+            let words = octets
+                .as_chunks::<4>()
+                .0
+                .iter()
+                .map(|four| format!("{:08X}", u32::from_ne_bytes(*four)));
             format!("{}:{:04X}", words.collect::<String>(), address.port())
         };
         format!(

@@ -36,7 +36,7 @@ pub fn e2e_server() -> Result<PathBuf> {
 
 /// Returns the directory that contains the agent and the plugin.
 pub fn directory() -> Result<PathBuf> {
-    Ok(agent()?.parent().map(Path::to_path_buf).unwrap_or_default())
+    Ok(agent()?.parent().map_or_default(Path::to_path_buf))
 }
 
 /// Returns the directory with the agent and plugin of an earlier version, which `make test-upgrade`

@@ -25,10 +25,10 @@ impl Attr {
     fn new(first: [u32; 2], pointers: &[*mut u8]) -> Self {
         let mut attr = Self::default();
         attr.0[..2].copy_from_slice(&first);
-        for (words, pointer) in attr.0[2..].chunks_exact_mut(2).zip(pointers) {
+        for (words, pointer) in attr.0[2..].as_chunks_mut::<2>().0.iter_mut().zip(pointers) {
             let address = (*pointer as u64).to_ne_bytes();
-            for (word, half) in words.iter_mut().zip(address.chunks_exact(4)) {
-                *word = u32::from_ne_bytes([half[0], half[1], half[2], half[3]]);
+            for (word, half) in words.iter_mut().zip(address.as_chunks().0) {
+                *word = u32::from_ne_bytes(*half);
             }
         }
         attr

@@ -166,7 +166,7 @@ impl PolicyLab {
     ) -> Result<LabPod> {
         let key = format!("{namespace}/{name}");
         let netns = Netns::named(&pod.plan.netns);
-        let old = self.pods.get(&key).map(|old| old.endpoints.clone()).unwrap_or_default();
+        let old = self.pods.get(&key).map_or_default(|old| old.endpoints.clone());
         for (n, address) in pod.addresses().into_iter().enumerate() {
             pod.endpoints.push(match old.get(n) {
                 Some(endpoint) => {

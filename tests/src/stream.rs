@@ -94,7 +94,7 @@ fn transfer(streams: (TcpStream, TcpStream), bytes: usize) -> Result<f64> {
         while sent < bytes {
             // Make all blocks distinct, with none being a shifted copy of another.
             let word = (sent as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            for (at, part) in block.chunks_exact_mut(8).enumerate() {
+            for (at, part) in block.as_chunks_mut::<8>().0.iter_mut().enumerate() {
                 part.copy_from_slice(&word.rotate_left(at as u32 % 64).to_le_bytes());
             }
             let part = &block[..CHUNK_BYTES.min(bytes - sent)];

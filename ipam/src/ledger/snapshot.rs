@@ -181,7 +181,7 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
         }
         snapshot.to_frame()
     });
-    frame.map(|frame| frame.to_bytes()).unwrap_or_default()
+    frame.map_or_default(|frame| frame.to_bytes())
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, SnapshotError> {

@@ -100,7 +100,7 @@ impl ClusterStatus {
                 node.name.clone(),
             )
         });
-        Self { health: nodes.first().map(|node| node.health).unwrap_or_default(), nodes }
+        Self { health: nodes.first().map_or_default(|node| node.health), nodes }
     }
 }
 

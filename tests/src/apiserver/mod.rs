@@ -445,7 +445,7 @@ impl ApiServer {
     /// Returns the permissions (such as `get pods`) granted through [`Builder::rbac`] that no
     /// request has used.
     pub fn unused_permissions(&self) -> BTreeSet<String> {
-        lock(&self.shared.permissions).as_ref().map(Permissions::unused).unwrap_or_default()
+        lock(&self.shared.permissions).as_ref().map_or_default(Permissions::unused)
     }
 
     /// Returns the number of open watches per resource.

@@ -1,7 +1,6 @@
 //! HTTP layer: accepts connections and turns requests into responses.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
@@ -116,7 +115,7 @@ async fn serve_connection(shared: Arc<Shared>, stream: TcpStream, from: SocketAd
     let _ = stream.set_nodelay(true);
     let service = service_fn(move |request| {
         let shared = Arc::clone(&shared);
-        async move { Ok::<_, Infallible>(handle_request(&shared, from.ip(), request).await) }
+        async move { Ok::<_, !>(handle_request(&shared, from.ip(), request).await) }
     });
     // Ignore errors, since the client sees them too.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;

@@ -1,6 +1,5 @@
 //! WATCH: streams changes of the store as newline-delimited events.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -172,7 +171,7 @@ impl Watch {
             let bytes = watch.next().await?;
             let stats = &watch.shared.stats;
             lock(stats).record_bytes(Verb::Watch, &watch.filter.qualified, bytes.len());
-            Some((Ok::<_, Infallible>(bytes), watch))
+            Some((Ok::<_, !>(bytes), watch))
         });
         Body::from_stream(lines)
     }

@@ -178,7 +178,8 @@ impl Crate<'_> {
                     1
                 }
                 [first, "::", ..] if first.starts_with(is_word_char) => {
-                    let tail = rest[1..].chunks_exact(2).take_while(|pair| pair[0] == "::");
+                    let tail =
+                        rest[1..].as_chunks::<2>().0.iter().take_while(|pair| pair[0] == "::");
                     let path = [*first].into_iter().chain(tail.map(|pair| pair[1]));
                     let path: Segments = path.map(String::from).collect();
                     let len = 2 * path.len() - 1;

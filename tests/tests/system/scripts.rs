@@ -114,7 +114,7 @@ fn one_image_is_cross_built_for_two_architectures() -> Result {
     let tools = tools.map(|(tool, body)| (tool, if tool == "rustup" { rustup } else { body }));
     let machine = MockMachine::new(&tools)?;
     let error = machine.run("deploy/image/build.sh", &["amd64", "arm64"]).err();
-    let message = error.map(|error| error.to_string()).unwrap_or_default();
+    let message = error.map_or_default(|error| error.to_string());
     ensure!(message.contains("https://rustup.rs"), "{message}");
     ensure!(machine.calls("cargo build")? == 0, "no build may start");
     Ok(())

@@ -320,7 +320,7 @@ fn with_forward_accept_off_a_drop_policy_is_reported() -> Result {
     let mut hint = String::new();
     wait_until("the condition", WAIT_TIMEOUT, || {
         let found = node.status()?.conditions.into_iter().find(|c| c.reason == Reason::ForwardDrop);
-        hint = found.map(|c| c.hint).unwrap_or_default();
+        hint = found.map_or_default(|c| c.hint);
         Ok(!hint.is_empty())
     })?;
     let rules = node.exec(&["iptables-nft", "-S", "FORWARD"])?;

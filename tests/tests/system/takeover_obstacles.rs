@@ -201,7 +201,7 @@ pub(crate) fn host_local(
         container_id: container,
         ifname: "eth0",
         netns: Some("/nowhere".into()),
-        args: &requested.map(|ip| format!("IP={ip}")).unwrap_or_default(),
+        args: &requested.map_or_default(|ip| format!("IP={ip}")),
         conf: json!({"cniVersion": "1.0.0", "name": "cbr0", "ipam": ipam}),
     })?;
     Ok(response.addresses().first().map(ipnet::IpNet::addr))

@@ -182,7 +182,7 @@ fn load_program(
 ) -> Result<OwnedFd> {
     let (name, code) = part.split_first_chunk::<BPF_OBJ_NAME_LEN>().ok_or_else(malformed)?;
     let mut code = code.to_vec();
-    for instruction in code.chunks_exact_mut(8) {
+    for instruction in code.as_chunks_mut::<8>().0 {
         if let Some(index) = map_reference(instruction) {
             let map = maps.get(index as usize).ok_or_else(malformed)?;
             instruction[4..].copy_from_slice(&map.as_raw_fd().to_ne_bytes());

@@ -233,7 +233,7 @@ impl Canary {
 
     /// Returns the addresses that the canary has used recently, whose flows are not those of a pod.
     pub fn recent_addresses(&self) -> RecentAddresses {
-        self.rounds.as_ref().map(|it| it.prober.endpoint.recent_addresses()).unwrap_or_default()
+        self.rounds.as_ref().map_or_default(|it| it.prober.endpoint.recent_addresses())
     }
 
     /// Runs a separate round for `agent test`, with the nodes that have one of these overlay addresses.

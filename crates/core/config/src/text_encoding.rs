@@ -29,7 +29,7 @@ pub fn decode(bytes: &[u8]) -> DecodedText {
 }
 
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16, encoding: &'static str) -> DecodedText {
-    let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+    let units = bytes.as_chunks::<2>().0.iter().map(|pair| unit(*pair));
     let mut malformed = bytes.len() % 2 == 1;
     let text = char::decode_utf16(units)
         .map(|found| {

@@ -9,7 +9,7 @@ use crate::conditions;
 
 /// The reason why a first start is blocked.
 pub(crate) struct Blocker {
-    pub problem: Condition,
+    pub problem: Box<Condition>,
     /// The request that the API server did not answer.
     operation: &'static str,
     /// True if nothing is listening at the API server's address.
@@ -20,7 +20,7 @@ impl Blocker {
     pub(crate) fn from_error(kube: &Kube, what: &'static str, error: &KubeError) -> Self {
         let connect_failed = matches!(error, KubeError::ConnectFailed(_));
         Self {
-            problem: conditions::startup_blocked(kube, what, error),
+            problem: Box::new(conditions::startup_blocked(kube, what, error)),
             operation: what,
             connect_failed,
         }
@@ -29,7 +29,7 @@ impl Blocker {
 
 impl From<Condition> for Blocker {
     fn from(problem: Condition) -> Self {
-        Self { problem, operation: "", connect_failed: false }
+        Self { problem: Box::new(problem), operation: "", connect_failed: false }
     }
 }
 
@@ -53,7 +53,7 @@ impl<'a> Retries<'a> {
 
     /// Shows the blocker in the agent's status, and waits until the next attempt is due.
     pub(crate) async fn report_and_wait(&mut self, blocker: Blocker, waits: &StartupConditions) {
-        show_wait(waits, blocker.problem.clone());
+        show_wait(waits, (*blocker.problem).clone());
         self.wait(&blocker).await;
     }
 }

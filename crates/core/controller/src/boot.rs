@@ -204,7 +204,7 @@ pub async fn boot_as_observer(
                 return Ok(build_params(config, kube, store, known));
             }
             Err(blocker) => {
-                show(Some(blocker.problem.clone()));
+                show(Some((*blocker.problem).clone()));
                 retries.wait(&blocker).await;
             }
         }
@@ -563,13 +563,10 @@ impl RecordTracker {
                     self.nodes_checked = true;
                 }
                 BootstrapStep::Bootstrap => {
-                    return Ok((BootstrapMode::Single, seen.map(|s| s.record).unwrap_or_default()));
+                    return Ok((BootstrapMode::Single, seen.map_or_default(|s| s.record)));
                 }
                 BootstrapStep::Follow | BootstrapStep::ClusterMismatch(_) => {
-                    return Ok((
-                        BootstrapMode::Observer,
-                        seen.map(|s| s.record).unwrap_or_default(),
-                    ));
+                    return Ok((BootstrapMode::Observer, seen.map_or_default(|s| s.record)));
                 }
             }
         }

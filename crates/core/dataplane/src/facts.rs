@@ -227,7 +227,7 @@ pub fn overlay_mtu(
     if let Some(value) = fixed {
         return Mtu { value, source: "MTU".to_owned() };
     }
-    let carriers = device.map(|dev| uplinks_of(observed, dev)).unwrap_or_default();
+    let carriers = device.map_or_default(|dev| uplinks_of(observed, dev));
     let mtus = carriers.iter().filter_map(|dev| Some((*dev, observed.links.get(*dev)?.mtu)));
     match mtus.min_by_key(|(_, mtu)| *mtu) {
         Some((dev, mtu)) => Mtu {

@@ -213,7 +213,7 @@ fn hint(
         }
         (Culprit::Member, Failure::WRONG_KEY) => {
             let own = context.fingerprint.as_ref();
-            let own = own.map(|own| format!(" (on this node: {own})")).unwrap_or_default();
+            let own = own.map_or_default(|own| format!(" (on this node: {own})"));
             format!(
                 "on that node, set the PASSWORD (or PASSWORD_FILE) that the other nodes use, and \
                  restart its agent; `agent config` there shows the fingerprint of its key{own}"
@@ -240,7 +240,7 @@ fn hint(
         }
         (Culprit::Foreign, Failure::WRONG_KEY) => {
             let own = context.fingerprint.as_ref();
-            let own = own.map(|own| format!(" (for this cluster: {own})")).unwrap_or_default();
+            let own = own.map_or_default(|own| format!(" (for this cluster: {own})"));
             format!(
                 "nothing is wrong here. If that machine should be a node, give it this cluster's \
                  key; `agent config` there shows the fingerprint of its key{own}. If it is not \
@@ -279,7 +279,7 @@ fn other_cluster_hint(group: &[&PeerRejection], context: &NodeContext<'_>) -> St
              on {names} after a reinstallation. To give up that cluster, {reset}. {separate} instead"
         );
     }
-    let peer = group.first().map(|it| it.address.ip().to_string()).unwrap_or_default();
+    let peer = group.first().map_or_default(|it| it.address.ip().to_string());
     format!(
         "first run `agent status` on {peer}: if it says that it has the original ledger, follow \
          its hint. {separate}. To merge them, keep the one whose `agent status --all` lists the \

@@ -148,7 +148,7 @@ fn list_entry<T: ToString>(
 impl Record {
     /// Parses the ConfigMap's data. Malformed entries are treated as absent.
     pub fn read(data: &BTreeMap<String, String>) -> Self {
-        let text = |key: &str| data.get(key).map(|text| text.trim()).unwrap_or_default();
+        let text = |key: &str| data.get(key).map_or_default(|text| text.trim());
         let cidrs = |key: &str| {
             let words = text(key).split_whitespace();
             words.filter_map(|cidr| weft_config::parse_range(cidr).ok()).collect()

@@ -57,9 +57,7 @@ pub fn from_annotations<'a>(
     let mut clusters: BTreeMap<ClusterId, usize> = BTreeMap::new();
     for meta in nodes.filter(|meta| meta.name.as_deref() != Some(own)) {
         let Some(annotations) = &meta.annotations else { continue };
-        if let Some(first) =
-            annotations.get(UNDERLAY).map(|text| parse(text)).unwrap_or_default().first()
-        {
+        if let Some(first) = annotations.get(UNDERLAY).map_or_default(|text| parse(text)).first() {
             contacts.push(first.clone());
         }
         if let Some(cluster) = annotations.get(CLUSTER).and_then(|text| text.parse().ok()) {

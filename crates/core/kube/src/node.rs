@@ -234,7 +234,7 @@ impl Node {
                 if is("True") && current.is_some_and(already_reported) {
                     return None;
                 }
-                let since = Some(now).filter(|_| !is("True"));
+                let since = (!is("True")).then_some(now);
                 Some(condition_json("True", REASON_NOT_READY, &message, since))
             }
         }

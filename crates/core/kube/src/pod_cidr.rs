@@ -75,7 +75,7 @@ impl Kube {
     /// Returns kubeadm's `podSubnet`, or an empty list if it is not set.
     pub async fn kubeadm_pod_cidrs(&self) -> Result<Vec<IpNet>, KubeError> {
         let yaml = self.config_map_entry("kube-system", "kubeadm-config", "ClusterConfiguration");
-        Ok(yaml.await?.as_deref().map(parse_kubeadm).unwrap_or_default())
+        Ok(yaml.await?.as_deref().map_or_default(parse_kubeadm))
     }
 
     /// Returns flannel's `Network` and `IPv6Network`, or an empty list if flannel has no ConfigMap.

@@ -90,7 +90,7 @@ const RECOVERED_KEY: &str = "recovered";
 impl RecoveryRecord {
     /// Parses the ConfigMap's data. Malformed entries are treated as absent.
     pub fn read(data: &BTreeMap<String, String>) -> Self {
-        let text = |key: &str| data.get(key).map(String::as_str).unwrap_or_default();
+        let text = |key: &str| data.get(key).map_or_default(String::as_str);
         let voters: Result<_, _> = text(VOTERS_KEY).split_whitespace().map(str::parse).collect();
         Self {
             // If one ID is malformed, the whole list is useless for determining a majority.

@@ -296,8 +296,7 @@ proptest! {
         events.iter().for_each(|event| world.play(event));
         // Heal all faults, and delete the Nodes of the removed machines.
         world.write_latency = 0;
-        for n in 0..MACHINES {
-            let machine = &mut world.machines[n];
+        for machine in &mut world.machines {
             (machine.partition, machine.api) = (0, true);
             machine.has_node = machine.running;
         }

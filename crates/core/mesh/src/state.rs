@@ -411,7 +411,7 @@ impl State {
         };
         // Prefer address families that this node has. Dialing another family fails only by timeout,
         // and most callers do not wait for a second attempt.
-        let own = records.own().map(|own| own.underlay.clone()).unwrap_or_default();
+        let own = records.own().map_or_default(|own| own.underlay.clone());
         all.sort_by_key(|address| !own.iter().any(|ip| ip.is_ipv6() == address.is_ipv6()));
         all
     }

@@ -183,7 +183,7 @@ impl OverlayAddresses {
             Some(member) if !member.record.overlay.is_empty() => member.record.overlay.clone(),
             _ => {
                 let table = lock(&self.table);
-                table.nodes.get(&node).map(|known| known.overlay.clone()).unwrap_or_default()
+                table.nodes.get(&node).map_or_default(|known| known.overlay.clone())
             }
         }
     }

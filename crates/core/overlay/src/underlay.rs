@@ -218,7 +218,7 @@ fn networks() -> Vec<IpNet> {
         let (address, mask) = (sockaddr_ip(&found.address?)?, sockaddr_ip(&found.netmask?)?);
         IpNet::with_netmask(address, mask).ok()
     };
-    getifaddrs().map(|all| all.filter_map(network).collect()).unwrap_or_default()
+    getifaddrs().map_or_default(|all| all.filter_map(network).collect())
 }
 
 /// Returns true if one of `nodes` is in the subnet of the host address `address`.

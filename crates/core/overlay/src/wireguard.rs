@@ -114,7 +114,7 @@ impl Encryption {
 
     /// Returns the conditions that the WireGuard driver reports.
     pub fn conditions(&self) -> Vec<Condition> {
-        self.report().map(|report| report.conditions.clone()).unwrap_or_default()
+        self.report().map_or_default(|report| report.conditions.clone())
     }
 
     /// Returns the number of external changes that the WireGuard driver has repaired.

@@ -286,7 +286,7 @@ mod tests {
             there["disableCheck"] = disabled;
             let merged = merged(&there);
             assert_eq!(merged["plugins"], json!([own, limits]), "one limit for each interface");
-            assert_eq!(merged.get("disableCheck"), Some(&json!(true)).filter(|_| stays));
+            assert_eq!(merged.get("disableCheck"), stays.then_some(&json!(true)));
         }
     }
 

@@ -54,7 +54,7 @@ impl NetworkPolicy {
     }
 
     fn feed_status(&self) -> FeedStatus {
-        self.feed.as_ref().map(Feed::status).unwrap_or_default()
+        self.feed.as_ref().map_or_default(Feed::status)
     }
 
     /// Returns the status of the policy engine and of its API server watches, or `None` if this

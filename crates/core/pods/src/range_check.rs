@@ -61,7 +61,7 @@ fn ensure_no_overlaps(
         "IPALLOC_RANGE {}{} overlaps {} on this host; remove the conflict or, for a new cluster, \
          choose a range that is free on every node{}{extra_hint}",
         format_ranges(&config.ranges),
-        config.range_origin().map(|origin| format!(" (from {origin})")).unwrap_or_default(),
+        config.range_origin().map_or_default(|origin| format!(" (from {origin})")),
         found.join(", "),
         free.unwrap_or_default()
     );

@@ -123,7 +123,7 @@ pub(crate) async fn run(
                     (None, _) if local.is_migrating(ledger.ranges()) => Some(Holder::Other),
                     (None, _) => Some(Holder::Unused),
                 };
-                let node = owner.map(|node| ledger.name_of(node)).unwrap_or_default().into();
+                let node = owner.map_or_default(|node| ledger.name_of(node)).into();
                 (address, holder.map(|holder| PodAddressReport { address, node, holder }))
             });
         }

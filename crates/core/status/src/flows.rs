@@ -91,8 +91,8 @@ pub fn metrics(flows: &Flows) -> String {
     for flow in flows.flows.iter().filter(|flow| !flow.is_firewall_denial()) {
         // A denial's Service is known only for a while, and a series must not change its labels.
         let service = flow.service.as_ref().filter(|_| flow.refused.is_none());
-        let service = service.map(FlowEndpoint::label).unwrap_or_default();
-        let port = flow.to.port.map(|port| port.to_string()).unwrap_or_default();
+        let service = service.map_or_default(FlowEndpoint::label);
+        let port = flow.to.port.map_or_default(|port| port.to_string());
         // A series must not change its labels when a DNS name is learned.
         let to = FlowEndpoint { dns_name: None, ..flow.to.clone() };
         let labels = [flow.from.label(), to.label(), service, flow.protocol.clone(), port];

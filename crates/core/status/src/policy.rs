@@ -93,7 +93,7 @@ pub fn render(policy: Option<&PolicyStatus>) -> String {
             (None, None) => "no response yet".to_owned(),
         };
         let listed = if source.complete { "" } else { ", initial list incomplete" };
-        let why = source.why.as_ref().map(|why| format!(": {}", sanitize(why))).unwrap_or_default();
+        let why = source.why.as_ref().map_or_default(|why| format!(": {}", sanitize(why)));
         let _ = writeln!(
             text,
             "           {} {}, {activity}{listed}{why}",

@@ -98,7 +98,7 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
 /// Renders one condition: its reason, duration, message and hint.
 pub(crate) fn render_condition(condition: &Condition, view: View) -> String {
     let mark = if condition.health == Health::Ok { "-" } else { "!" };
-    let since = condition.since_s.map(|s| format!(" (for {})", format_age(s))).unwrap_or_default();
+    let since = condition.since_s.map_or_default(|s| format!(" (for {})", format_age(s)));
     let line =
         format!("{}{since}: {}", sanitize(condition.reason.as_str()), sanitize(&condition.message));
     let mark = view.health(condition.health, mark);
@@ -215,8 +215,7 @@ fn kubernetes_section(k: &KubernetesStatus) -> String {
         let _ = write!(text, ", cluster bootstrapped by {}", sanitize(bootstrapper));
     }
     if let Some(error) = &k.last_error {
-        let ago =
-            k.last_error_s.map(|s| format!(" ({} ago)", format_duration(s))).unwrap_or_default();
+        let ago = k.last_error_s.map_or_default(|s| format!(" ({} ago)", format_duration(s)));
         let _ = write!(text, "\nlast error{ago}: {}", sanitize(error));
     }
     text
@@ -224,7 +223,7 @@ fn kubernetes_section(k: &KubernetesStatus) -> String {
 
 /// Formats the OVERLAY column: the RTT through the overlay, or the failure state.
 fn overlay_cell(m: &MemberStatus) -> String {
-    let via = m.via.as_ref().map(|relay| format!(" via {}", sanitize(relay))).unwrap_or_default();
+    let via = m.via.as_ref().map_or_default(|relay| format!(" via {}", sanitize(relay)));
     match (m.overlay_ok, m.overlay_rtt_us) {
         _ if m.kernel_answers == Some(true) => "kernel responds".to_owned(),
         _ if m.kernel_answers == Some(false) => "unreachable".to_owned(),

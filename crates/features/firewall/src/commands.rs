@@ -146,7 +146,7 @@ fn report_usage(engine: &mut Engine, translated: Vec<Listener>) -> Result<UsageR
     if state.plan.is_none() && snapshot.has_documents() {
         bail!("it has not joined the cluster, or its Node does not exist");
     }
-    let rules = state.plan.as_ref().map(|plan| plan.requested.rules.clone()).unwrap_or_default();
+    let rules = state.plan.as_ref().map_or_default(|plan| plan.requested.rules.clone());
     let (filter, mut usage) = (engine.filter(&rules), engine.usage.clone());
     let mut interfaces = Interfaces::open()?;
     usage.retain_denied(&filter, |client| interfaces.toward(client));

@@ -369,6 +369,6 @@ impl Engine {
     pub(crate) fn flows(&mut self) -> Vec<Flow> {
         let now = Instant::now();
         self.read_denials(now);
-        self.denials.as_mut().map(|denials| denials.flows(now)).unwrap_or_default()
+        self.denials.as_mut().map_or_default(|denials| denials.flows(now))
     }
 }

@@ -77,7 +77,7 @@ impl Replica {
     }
 
     pub(crate) fn set_snapshot(&mut self, snapshot: Snapshot) {
-        self.requested = snapshot.documents.as_ref().map(identify).unwrap_or_default();
+        self.requested = snapshot.documents.as_ref().map_or_default(identify);
         self.snapshot = snapshot;
         self.invalidate_plan();
     }

@@ -156,7 +156,7 @@ fn list_admin_endpoints(engine: &Engine, rules: &Rules) -> Vec<SocketAddr> {
     // The Node's addresses may include a public one that a router translates.
     let node =
         engine.replica.snapshot().nodes.as_ref().and_then(|all| all.get(&engine.replica.name));
-    let mut addresses: Vec<IpAddr> = node.map(|node| node.addresses.clone()).unwrap_or_default();
+    let mut addresses: Vec<IpAddr> = node.map_or_default(|node| node.addresses.clone());
     for (address, interface) in &engine.host.addresses {
         let is_internal = interface.starts_with(BRIDGE)
             || engine.host.private_bridges.contains(interface)

@@ -1,7 +1,6 @@
 //! The thread that runs the core, and keeps the kernel's rules up to date.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -83,7 +82,7 @@ impl<'a> Engine<'a> {
         })
     }
 
-    fn run(mut self, wakeup: &UnixStream) -> Result<Infallible> {
+    fn run(mut self, wakeup: &UnixStream) -> Result<!> {
         let mut maintain_at = Instant::now();
         loop {
             let sources = [wakeup.as_fd(), self.snooper.fd()].map(Some);

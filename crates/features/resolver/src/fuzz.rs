@@ -29,7 +29,7 @@ pub fn query(bytes: &[u8]) {
     let response = answer(&zone, &networks, bytes, Transport::Udp, &mut StdRng::seed_from_u64(1));
     for response in response.into_iter().chain(server_failure(bytes)) {
         assert_eq!(response.get(..2), bytes.get(..2));
-        let answers = Message::from_vec(&response).map(|it| it.answers).unwrap_or_default();
+        let answers = Message::from_vec(&response).map_or_default(|it| it.answers);
         assert!(answers.iter().all(|it| it.data.ip_addr() != Some(HIDDEN_ADDRESS.into())));
     }
 }

@@ -314,7 +314,7 @@ async fn apply_request(agent: &dyn MeshAgent, wish: Takeover) -> Result<NodeTake
     let progress = own_progress(agent, false).await;
     let config = agent.settings();
     let Some(stage) = progress.stage else {
-        return Err(progress.problem.map(|it| it.message).unwrap_or_default());
+        return Err(progress.problem.map_or_default(|it| it.message));
     };
     let situation = NodeState {
         configured: progress.configured,

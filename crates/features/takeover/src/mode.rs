@@ -33,7 +33,7 @@ pub(crate) fn store_request(state_dir: &Path, desired: Takeover) -> io::Result<(
 /// Returns `TAKEOVER` as configured, regardless of any stored request.
 pub fn configured_mode(config: &Config) -> Takeover {
     let given = config.effective_value("TAKEOVER").unwrap_or_default();
-    TAKEOVER.into_iter().find(|(word, _)| *word == given).map(|(_, it)| it).unwrap_or_default()
+    TAKEOVER.into_iter().find(|(word, _)| *word == given).map_or_default(|(_, it)| it)
 }
 
 /// Applies the mode that `agent takeover` last requested to `config`, if `TAKEOVER` is `wait`.

@@ -357,7 +357,7 @@ fn config_text(report: &serde_json::Value) -> String {
         let note = match (value["without_effect"].as_str(), value["fingerprint"].as_str()) {
             (Some(why), _) => format!("  (ignored: {why})"),
             (_, Some(fingerprint)) => format!("  (fingerprint {fingerprint})"),
-            _ => value["meaning"].as_str().map(|it| format!("  ({it})")).unwrap_or_default(),
+            _ => value["meaning"].as_str().map_or_default(|it| format!("  ({it})")),
         };
         text.push_str(&format!(
             "{:<26} {:<width$} {source}{note}\n",

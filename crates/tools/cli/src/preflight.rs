@@ -68,7 +68,7 @@ fn run(args: &PreflightArgs, inputs: Inputs) -> Result<ExitCode> {
     let mut printer = Printer::default();
     if args.print_probe_needs {
         let ProbeNeeds { address, has_new_port } = weft_preflight::probe_needs(inputs);
-        let address = address.map(|address| address.to_string()).unwrap_or_default();
+        let address = address.map_or_default(|address| address.to_string());
         printer.print(&format!("{has_new_port} {address}"))?;
         return Ok(ExitCode::SUCCESS);
     }

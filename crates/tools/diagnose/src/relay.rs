@@ -70,10 +70,7 @@ pub(crate) async fn relay(
         tokio::join!(local, query_all(&diagnostics.mesh, nodes, &message, timeout));
 
     let replies = response.into_iter().map(|response| NodeReply {
-        overlay: ids
-            .get(&response.name)
-            .map(|id| diagnostics.addresses.overlay_of(*id))
-            .unwrap_or_default(),
+        overlay: ids.get(&response.name).map_or_default(|id| diagnostics.addresses.overlay_of(*id)),
         answer: response.result.map_or(Err(StepError::NoResponse), parse_response),
         node: response.name,
     });

@@ -76,7 +76,7 @@ pub(crate) fn read_output(mut command: Command, failure: &str) -> Result<String>
 
 /// Returns a command's stdout, and ignores its errors and its exit code.
 pub(crate) fn read_output_quietly(mut command: Command) -> String {
-    command.output().map(|it| String::from_utf8_lossy(&it.stdout).into_owned()).unwrap_or_default()
+    command.output().map_or_default(|it| String::from_utf8_lossy(&it.stdout).into_owned())
 }
 
 /// A kubectl process that is killed when it is dropped.

@@ -15,7 +15,7 @@ impl Launcher {
         Self {
             sudo: if needs_sudo { "sudo " } else { "" },
             program: shell_quote(program),
-            name_option: lab_name.map(|name| format!("--name {name} ")).unwrap_or_default(),
+            name_option: lab_name.map_or_default(|name| format!("--name {name} ")),
         }
     }
 

@@ -1,6 +1,5 @@
 //! `agent lab NODE ARGS...`: runs `agent` in the namespace and with the settings of a lab's node.
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -36,7 +35,7 @@ pub(crate) fn save_node(spec: &AgentSpec) -> Result<()> {
 }
 
 /// Replaces this process with `agent`. `words` are the node's name and the arguments.
-pub(crate) fn exec(lab_name: Option<&str>, words: &[OsString]) -> Result<Infallible> {
+pub(crate) fn exec(lab_name: Option<&str>, words: &[OsString]) -> Result<!> {
     let (name, arguments) = words.split_first().context("no node is named")?;
     let name = name.to_string_lossy();
     ensure!(

@@ -92,7 +92,7 @@ pub(crate) async fn run_departures(world: Arc<World>, number: usize, agent: Arc<
             read_record(&world, &agent, &mut departed);
         }
         for gone in verdict.evict {
-            let name = members.get(&gone).map(|m| m.name.as_str()).unwrap_or_default();
+            let name = members.get(&gone).map_or_default(|m| m.name.as_str());
             let target = name.trim_start_matches('n').parse().unwrap_or(0);
             // Confirm the deletion with the API server before evicting.
             if world.api.lock().unwrap().deleted.contains(&target) {

@@ -105,7 +105,7 @@ pub(super) fn snapshots() -> Vec<Vec<u8>> {
     let (ledger, _) = history();
     // With and without the frame, so that the mutator need not keep the header valid.
     let bytes = ledger.encode();
-    let payload = Frame::from_bytes(&bytes).map(|frame| frame.payload).unwrap_or_default();
+    let payload = Frame::from_bytes(&bytes).map_or_default(|frame| frame.payload);
     vec![payload, Ledger::new().encode(), bytes]
 }
 
@@ -135,7 +135,7 @@ pub(super) fn deltas() -> Vec<Vec<u8>> {
     let entries: Vec<_> = commands.into_iter().map(Some).collect();
     let delta = |first, entries: &[Option<Command>]| {
         let delta = LedgerDelta { cluster: Some(CLUSTER), first, entries: entries.to_vec() };
-        Frame::new(&delta).map(|frame| frame.payload).unwrap_or_default()
+        Frame::new(&delta).map_or_default(|frame| frame.payload)
     };
     let mut out: Vec<_> = (4..entries.len()).map(|n| delta(12, &entries[n..=n])).collect();
     out.push(delta(12, &entries));

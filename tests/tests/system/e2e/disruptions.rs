@@ -143,7 +143,7 @@ fn static_pod_addresses(node: &KubeNode) -> Result<Vec<IpAddr>> {
         let lease = NodeAgent(node).leases()?.into_iter().find(|lease| {
             lease.pod.as_deref().is_some_and(|pod| pod.starts_with("default/static"))
         });
-        addresses = lease.map(|lease| lease.addresses).unwrap_or_default();
+        addresses = lease.map_or_default(|lease| lease.addresses);
         Ok(!addresses.is_empty())
     })?;
     Ok(addresses)

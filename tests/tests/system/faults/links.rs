@@ -60,7 +60,7 @@ fn run_with_loss(cluster: &mut Cluster, pods: &mut Vec<Pod>, percent: u32) -> Re
     let reasons: Vec<_> = cluster
         .nodes()
         .iter()
-        .flat_map(|node| node.status().map(|s| s.conditions).unwrap_or_default())
+        .flat_map(|node| node.status().map_or_default(|s| s.conditions))
         .map(|condition| condition.reason.to_string())
         .collect();
     set_underlay_rules(cluster, &[])?;

@@ -44,7 +44,7 @@ fn measure(what: &str, cluster: &Cluster, viewers: &[&(dyn Fn() -> Result + Sync
         cpu_ticks()?.into_iter().zip(before).map(|(now, before)| (now - before) as f64 / seconds);
     let used: Vec<f64> = used.collect();
     let most = used[1..].iter().copied().reduce(f64::max);
-    let others = most.map(|most| format!(", at most {most:.2}% on the others")).unwrap_or_default();
+    let others = most.map_or_default(|most| format!(", at most {most:.2}% on the others"));
     println!("{what}: {:.2}% CPU on n1{others}", used[0]);
     Ok(())
 }

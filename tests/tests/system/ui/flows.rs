@@ -29,7 +29,7 @@ pub(crate) fn list_flows(node: &Node, arguments: &[&str]) -> Result<Flows> {
 fn flow_summaries(lab: &PolicyLab, node: usize, arguments: &[&str]) -> Result<Vec<String>> {
     let flows = list_flows(lab.cluster.node(node), arguments)?.flows.into_iter();
     let words = flows.map(|flow| {
-        let service = flow.service.map(|end| format!(" as {}", end.label())).unwrap_or_default();
+        let service = flow.service.map_or_default(|end| format!(" as {}", end.label()));
         let denied = if flow.refused.is_some() { " refused" } else { "" };
         format!("{} > {}{service}{denied}", flow.from.label(), flow.to.label())
     });

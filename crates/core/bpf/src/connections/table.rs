@@ -191,7 +191,7 @@ impl ConnectionTable {
     /// Makes the packets of a connection wait in the handover queue, and returns its final state.
     pub fn begin_handover(&self, index: usize) -> Option<Connection> {
         let request = |status| Status(status).has(CONN_USED).then_some(status | CONN_HANDOVER);
-        self.slot(index)[0].fetch_update(SeqCst, SeqCst, request).ok()?;
+        self.slot(index)[0].try_update(SeqCst, SeqCst, request).ok()?;
         self.read(index)
     }
 
@@ -214,7 +214,7 @@ impl ConnectionTable {
     pub fn take_evicted(&self) -> Vec<(u32, Connection)> {
         let take = |slot: &[AtomicU64]| {
             let claim = |status| Status(status).has(CONN_USED).then_some(CONN_CLAIMED);
-            let status = slot[0].fetch_update(SeqCst, SeqCst, claim).ok()?;
+            let status = slot[0].try_update(SeqCst, SeqCst, claim).ok()?;
             let words = slot[1..].iter().map(|it| it.load(SeqCst));
             let bytes: Vec<u8> = words.flat_map(u64::to_ne_bytes).collect();
             slot[0].store(0, SeqCst);

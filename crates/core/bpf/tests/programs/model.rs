@@ -153,8 +153,7 @@ impl Packet {
         } else {
             l4.extend(self.tcp_sequence.to_be_bytes());
             l4.extend(self.tcp_ack.to_be_bytes());
-            let mss =
-                self.tcp_mss.map(|mss| [[2, 4], mss.to_be_bytes()].concat()).unwrap_or_default();
+            let mss = self.tcp_mss.map_or_default(|mss| [[2, 4], mss.to_be_bytes()].concat());
             l4.extend([
                 (20 + mss.len() as u8 + self.tcp_options_len) << 2,
                 self.tcp_flags,

@@ -67,6 +67,7 @@ fn snapshot_error(e: impl std::fmt::Display) -> StorageError {
 }
 
 /// Writes a snapshot to disk.
+#[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
 async fn persist_snapshot(db: &Db, meta: &SnapshotMeta, data: &[u8]) -> Result<(), StorageError> {
     let (meta, data) = (meta.clone(), data.to_vec());
     db.run(move |db| db.save_snapshot(&meta, &data)).await.map_err(snapshot_error)

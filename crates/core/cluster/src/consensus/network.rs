@@ -98,6 +98,7 @@ impl SeatClient {
     /// Sends a Raft RPC on behalf of the local engine, whose log extends to `reach`. An engine that
     /// predates a quorum recovery sends nothing: a receiver would accept it as the leader and never
     /// learn of the current voters.
+    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
     async fn send<Q, A, E>(
         &self,
         kind: u8,

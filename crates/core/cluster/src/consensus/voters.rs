@@ -324,7 +324,7 @@ pub(crate) fn next_change(s: &MembershipView, timeouts: LossTimeouts) -> Option<
 /// because an election would cost more than the move gains.
 fn prefer_long_lived(s: &MembershipView, timeouts: LossTimeouts) -> Option<MembershipChange> {
     let member = |seat: &SeatView| s.members.get(&seat.node?);
-    let lifetime = |seat: &SeatView| member(seat).map(|member| member.lifetime).unwrap_or_default();
+    let lifetime = |seat: &SeatView| member(seat).map_or_default(|member| member.lifetime);
     let (voters, learners): (Vec<_>, Vec<_>) = s.seats.iter().partition(|(_, seat)| seat.voter);
     if voters.iter().any(|(_, seat)| seat.dead_for.is_some()) {
         return None;

@@ -32,7 +32,7 @@ impl Driver {
             uplinks: uplinks.into_iter().map(|(device, _)| device).collect(),
             weft_enabled_forwarding: originals
                 .is_some_and(|sysctls| sysctls.get(IP_FORWARD).is_some_and(|value| value == "0")),
-            ..self.target.intent.as_deref().map(docker::Host::with_networks).unwrap_or_default()
+            ..self.target.intent.as_deref().map_or_default(docker::Host::with_networks)
         };
         match self.sync_forward_accepts(&host) {
             Ok(found) => {

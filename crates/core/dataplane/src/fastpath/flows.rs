@@ -112,7 +112,7 @@ impl Flows {
     /// Calls `each` for the connections in the connection tables, and returns the counters of those
     /// that have left them. `total_bytes` includes both. Handovers wait until this returns.
     pub fn snapshot(&self, each: &mut dyn FnMut(&Entry)) -> HashMap<FlowKey, FlowHistory> {
-        self.connections().map(|connections| connections.snapshot(each)).unwrap_or_default()
+        self.connections().map_or_default(|connections| connections.snapshot(each))
     }
 
     /// Prepares the connection tables for a change to a device's programs. Keep the result until the

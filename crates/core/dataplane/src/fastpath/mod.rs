@@ -326,7 +326,7 @@ impl FastPath {
         let (now, devices) = (Instant::now(), attach::read_tc_states(route)?);
         let programs =
             if let LoadState::Loaded(programs) = &self.load_state { Some(programs) } else { None };
-        let candidates = programs.map(|_| attach::candidates(&observed.links)).unwrap_or_default();
+        let candidates = programs.map_or_default(|_| attach::candidates(&observed.links));
         let mut excluded = self.observed_devices.clone();
         excluded.extend(
             devices.iter().filter_map(|(index, tc)| Some((*index, tc.slow_path_reason()?))),

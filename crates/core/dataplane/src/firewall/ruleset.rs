@@ -496,7 +496,7 @@ fn port_element(mapping: &PortMapping, address: IpAddr) -> Option<(ElementKey, V
         (Family::V4, Some(_)) => "ports4_on",
         (Family::V6, Some(_)) => "ports6_on",
     };
-    let mut key = host_ip.map(octets).unwrap_or_default();
+    let mut key = host_ip.map_or_default(octets);
     key.extend([proto, 0, 0, 0]);
     key.extend(mapping.host_port.to_be_bytes());
     key.extend([0; 2]);

@@ -1,6 +1,5 @@
 //! Tests of complete lists and watches against a scripted server, on a virtual clock.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::body::Body;
@@ -57,8 +56,8 @@ impl<const KEEP: bool> RunningWatch<KEEP> {
         let server = tower::service_fn(move |request: hyper::Request<kube::client::Body>| {
             let query = request.uri().query().unwrap_or_default();
             let rest = stream::pending().take(usize::from(query.contains("watch=true")));
-            let chunks = stream::iter([Ok::<_, Infallible>(respond(query))]).chain(rest);
-            std::future::ready(Ok::<_, Infallible>(hyper::Response::new(Body::from_stream(chunks))))
+            let chunks = stream::iter([Ok::<_, !>(respond(query))]).chain(rest);
+            std::future::ready(Ok::<_, !>(hyper::Response::new(Body::from_stream(chunks))))
         });
         let api = ObservedClient::new(kube::Client::new(server, "default"), Arc::new(|_, _, _| {}));
         let registry = api.watches.clone();

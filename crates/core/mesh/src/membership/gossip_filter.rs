@@ -15,7 +15,12 @@ fn members(body: &[u8]) -> impl Iterator<Item = &[u8]> {
     let valid = body.split_first_chunk::<COUNT_LEN>().filter(|(count, members)| {
         usize::from(u16::from_be_bytes(**count)) * MEMBER_LEN == members.len()
     });
-    valid.map_or(&[][..], |(_, members)| members).chunks_exact(MEMBER_LEN)
+    valid
+        .map_or(&[][..], |(_, members)| members)
+        .as_chunks::<MEMBER_LEN>()
+        .0
+        .iter()
+        .map(|it| &it[..])
 }
 
 /// Returns the packet without its already known updates, and the new updates that remain. `body` is

@@ -168,7 +168,7 @@ fn on_closed(state: &State, conn: &Conn) {
     }
     state.count("connections_lost");
     lock(&state.duplicates.holders).record_disconnect(conn.node, Instant::now());
-    let why = reason.as_ref().map(ToString::to_string).unwrap_or_default();
+    let why = reason.as_ref().map_or_default(ToString::to_string);
     let on_purpose = matches!(
         reason,
         Some(quinn::ConnectionError::LocallyClosed | quinn::ConnectionError::ApplicationClosed(_))

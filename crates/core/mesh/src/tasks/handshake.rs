@@ -137,7 +137,7 @@ fn record_rejection(
     failure: &Failure,
     peer: Option<(&Hello, Role, &[u8; 32])>,
 ) {
-    let name = peer.map(|(hello, ..)| printable(&hello.name, 253)).unwrap_or_default();
+    let name = peer.map_or_default(|(hello, ..)| printable(&hello.name, 253));
     let keyless = by_us
         && failure.code == Failure::WRONG_KEY
         && peer.is_some_and(|(hello, role, exporter)| {

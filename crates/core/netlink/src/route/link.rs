@@ -97,7 +97,7 @@ impl Link {
     }
 
     fn read_info(&mut self, info: &[u8]) {
-        self.kind = attr(info, IFLA_INFO_KIND).map(text).unwrap_or_default();
+        self.kind = attr(info, IFLA_INFO_KIND).map_or_default(text);
         let data = attr(info, IFLA_INFO_DATA).unwrap_or_default();
         self.vxlan = (self.kind == "vxlan").then(|| Vxlan {
             vni: attr_u32(data, IFLA_VXLAN_ID),

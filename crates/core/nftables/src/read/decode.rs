@@ -1,6 +1,7 @@
 //! Turns the expressions of an nftables rule into conditions, by tracking what the registers hold.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use weft_netlink::codec::{be16, u32_at};
 use weft_netlink::uapi::*;
@@ -233,7 +234,10 @@ impl<'a> Decoder<'a> {
                 Criterion::AddressType(end, number?.try_into().ok()?)
             }
             _ if field.is_protocol(self.family) => Criterion::Protocol(*value.first()?),
-            _ => Criterion::Port(field.as_port()?, vec![be16(value)?..=be16(value)?]),
+            _ => Criterion::Port(
+                field.as_port()?,
+                vec![RangeInclusive::new(be16(value)?, be16(value)?)],
+            ),
         })
     }
 
@@ -241,7 +245,7 @@ impl<'a> Decoder<'a> {
         if let Some((field, None)) = self.field_in(sreg)
             && let (Some(end), Some(from), Some(to)) = (field.as_port(), be16(from), be16(to))
         {
-            self.rule.add_match(Criterion::Port(end, vec![from..=to]), negated);
+            self.rule.add_match(Criterion::Port(end, vec![RangeInclusive::new(from, to)]), negated);
             return;
         }
         let [from, to] = [from, to].map(|value| self.describe_operand(sreg, value));
@@ -268,7 +272,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn describe(&self, register: u32) -> String {
-        self.get(register).map(|contents| self.describe_contents(contents)).unwrap_or_default()
+        self.get(register).map_or_default(|contents| self.describe_contents(contents))
     }
 
     fn describe_contents(&self, contents: &Register<'_>) -> String {

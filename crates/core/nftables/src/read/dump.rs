@@ -140,7 +140,7 @@ impl BaseChain {
             None => Vec::from_iter(attr(hook, NFTA_HOOK_DEV).map(text)),
         };
         Some(Self {
-            kind: attr(body, NFTA_CHAIN_TYPE).map(text).unwrap_or_default(),
+            kind: attr(body, NFTA_CHAIN_TYPE).map_or_default(text),
             hook: be32(attr(hook, NFTA_HOOK_HOOKNUM)?)?,
             priority: be32(attr(hook, NFTA_HOOK_PRIORITY)?)?.cast_signed(),
             policy_drop: attr(body, NFTA_CHAIN_POLICY).and_then(be32)

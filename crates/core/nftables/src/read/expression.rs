@@ -130,7 +130,7 @@ pub enum Expression<'a> {
 /// Iterates over the expressions in an `NFTA_RULE_EXPRESSIONS` attribute.
 pub fn parse_expressions(list: &[u8]) -> impl Iterator<Item = Expression<'_>> {
     attrs(list).map(|(_, element)| {
-        let name = attr(element, NFTA_EXPR_NAME).map(text).unwrap_or_default();
+        let name = attr(element, NFTA_EXPR_NAME).map_or_default(text);
         let data = attr(element, NFTA_EXPR_DATA).unwrap_or_default();
         parse_expression(&name, data).unwrap_or(Expression::Other { name })
     })
@@ -212,7 +212,7 @@ fn parse_expression<'a>(name: &str, data: &'a [u8]) -> Option<Expression<'a>> {
 /// Parses verdict attributes into the verdict's code and its target chain, which may be empty.
 pub(crate) fn parse_verdict_code(verdict: &[u8]) -> Option<(i32, String)> {
     let code = be32(attr(verdict, NFTA_VERDICT_CODE)?)?.cast_signed();
-    Some((code, attr(verdict, NFTA_VERDICT_CHAIN).map(text).unwrap_or_default()))
+    Some((code, attr(verdict, NFTA_VERDICT_CHAIN).map_or_default(text)))
 }
 
 pub(crate) fn operator_symbol(op: u32) -> &'static str {

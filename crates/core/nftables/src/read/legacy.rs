@@ -193,7 +193,7 @@ impl LegacyTable {
         let [flags, inverted] = *entry.get(layout.flags..)?.first_chunk()?;
         let (addresses, names) = entry.split_at_checked(4 * address_len)?;
         let address = |index| addresses.chunks_exact(address_len).nth(index);
-        let name = |index| names.chunks_exact(INTERFACE_NAME_LEN).nth(index);
+        let name = |index: usize| names.as_chunks::<INTERFACE_NAME_LEN>().0.get(index);
         let mut rule = ParsedRule::default();
         for (index, end, flag) in
             [(0, End::Source, IPT_INV_VIA_IN), (1, End::Destination, IPT_INV_VIA_OUT)]

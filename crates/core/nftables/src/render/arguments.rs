@@ -74,7 +74,7 @@ pub(super) fn format_register(number: u32) -> String {
 
 /// Returns an expression's name and all of its arguments.
 pub(super) fn format_generic(element: &[u8]) -> String {
-    let name = attr(element, NFTA_EXPR_NAME).map(text).unwrap_or_default();
+    let name = attr(element, NFTA_EXPR_NAME).map_or_default(text);
     let data = attr(element, NFTA_EXPR_DATA).unwrap_or_default();
     let arguments = format_queue_target(&name, data).unwrap_or_else(|| format_arguments(element));
     format!("{name}{arguments}")
@@ -83,7 +83,7 @@ pub(super) fn format_generic(element: &[u8]) -> String {
 /// Formats the arguments that an expression's short form does not show, each after a space. Numbers
 /// that are zero are omitted, because kernels differ in which defaults they report.
 pub(super) fn format_arguments(element: &[u8]) -> String {
-    let known = describe_attributes(&attr(element, NFTA_EXPR_NAME).map(text).unwrap_or_default());
+    let known = describe_attributes(&attr(element, NFTA_EXPR_NAME).map_or_default(text));
     let mut attributes = Vec::from_iter(attrs(attr(element, NFTA_EXPR_DATA).unwrap_or_default()));
     attributes.sort_by_key(|(kind, _)| *kind);
     let format = |(kind, value): (u16, &[u8])| {

@@ -256,7 +256,7 @@ pub(super) fn load(path: &Path, cluster: &str, pods: PodFilter<'_>) -> Option<Lo
 /// Returns the addresses that the cache file records for the pods of `node`.
 pub fn cached_pod_addresses(path: &Path, cluster: &str, node: &str) -> Vec<IpAddr> {
     let cached = load(path, cluster, PodFilter::Containing(&format!("\"{node}\"")));
-    let objects = cached.map(|cached| cached.objects).unwrap_or_default();
+    let objects = cached.map_or_default(|cached| cached.objects);
     let pods = objects.into_iter().filter_map(|(_, parsed)| match parsed.body {
         Body::Pod(pod) if !pod.host_network && pod.node.as_deref() == Some(node) => Some(pod),
         _ => None,

@@ -61,7 +61,7 @@ impl LocalPodAddresses {
             command.push_str(name);
         }
         let named = foreign_pods.iter().map(|(key, ips)| {
-            let at = ips.first().map(|ip| format!(" ({ip})")).unwrap_or_default();
+            let at = ips.first().map_or_default(|ip| format!(" ({ip})"));
             format!("{key}{at}")
         });
         let commands: Vec<String> = commands.into_values().map(|run| format!("`{run}`")).collect();

@@ -204,8 +204,7 @@ pub fn parse_element(element: &[u8]) -> Option<(Key, String)> {
         != 0;
     let value = attr(element, NFTA_SET_ELEM_DATA)
         .and_then(|data| attr(data, NFTA_DATA_VERDICT))
-        .map(parse_jump_target)
-        .unwrap_or_default();
+        .map_or_default(parse_jump_target);
     Some((Key { bytes: bytes.into(), end }, value))
 }
 

@@ -258,8 +258,7 @@ impl Core {
             let managed =
                 service.filter(|service| is_managed(&context.config.load_balancer, service));
             let old = self.services.remove(&key).unwrap_or_default();
-            let new =
-                managed.map(|service| plan_service(context, &key, service)).unwrap_or_default();
+            let new = managed.map_or_default(|service| plan_service(context, &key, service));
             changes.push(diff_backends(&old, &new));
             if !new.is_empty() {
                 self.services.insert(key, new);

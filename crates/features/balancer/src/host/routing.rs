@@ -44,8 +44,14 @@ impl OwnRule {
             ..
         } = route::Rule::parse(payload)?;
         let is_own = is_own && (mark.is_some() || TABLES.contains(&table));
-        Some(Self { family, priority: priority?, mark, dst, table, suppress_prefix_len })
-            .filter(|_| is_own)
+        is_own.then_some(Self {
+            family,
+            priority: priority?,
+            mark,
+            dst,
+            table,
+            suppress_prefix_len,
+        })
     }
 
     fn request(self, kind: u16) -> Request {

@@ -152,10 +152,7 @@ impl TableWriter {
                 elements.extend(frontend_elements(self.me, frontend, backends));
             }
             let serving = |frontends: &Frontends| {
-                frontends
-                    .get(&frontend)
-                    .map(|backends| backends.serving.clone())
-                    .unwrap_or_default()
+                frontends.get(&frontend).map_or_default(|backends| backends.serving.clone())
             };
             if !serving(old).is_empty() || !serving(new).is_empty() {
                 self.stale_flows.record_change(frontend, serving(new));

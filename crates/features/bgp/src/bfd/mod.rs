@@ -7,7 +7,6 @@ mod socket;
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::sync::Mutex;
@@ -41,8 +40,8 @@ impl BfdDriver {
         config: &PeerConfig,
         state: &Mutex<PeerState>,
         failure: &Notify,
-    ) -> Infallible {
-        let Some(timers) = config.bfd else { return pending().await };
+    ) -> ! {
+        let Some(timers) = config.bfd else { pending::<!>().await };
         let machine = self.machine.get_or_insert_with(|| BfdMachine::new(timers, &mut rng()));
         loop {
             let socket = match &mut self.socket {

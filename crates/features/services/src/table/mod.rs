@@ -180,7 +180,7 @@ impl Table {
         let old_entry = self.services.remove(name).map(|entry| (entry.pools, entry.restrictions));
         let (old_pools, old_restrictions) = old_entry.unwrap_or_default();
         let (pools, full_family) = self.update_pools(old_pools, new.as_deref(), delta);
-        let restrictions = new.as_deref().map(|new| self.restrictions(new)).unwrap_or_default();
+        let restrictions = new.as_deref().map_or_default(|new| self.restrictions(new));
         self.update_claims(name, new.as_ref(), &frontends, &restrictions);
         let shadowed = |frontend: &Frontend| (as_node_port(*frontend), name.to_owned());
         for key in old_restrictions.on_nodes.iter().map(shadowed) {

@@ -49,7 +49,7 @@ pub(super) fn claim(container: &str, address: IpNet) -> Result<()> {
 
 /// Frees one address of a container, or all of them if `address` is `None`.
 pub(super) fn free(container: &str, address: Option<IpAddr>) -> Result<()> {
-    let address = address.map(|ip| format!("/{ip}")).unwrap_or_default();
+    let address = address.map_or_default(|ip| format!("/{ip}"));
     request("DELETE", &format!("/ip/{container}{address}")).map(drop)
 }
 

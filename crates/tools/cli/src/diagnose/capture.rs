@@ -41,10 +41,9 @@ fn run(client: &Client, args: &CaptureArgs) -> anyhow::Result<()> {
         let location = end.node.clone().zip(end.pod.clone()).zip(end.addresses.first());
         let ((node, name), address) =
             location.with_context(|| format!("{end} is not a pod on a reachable node"))?;
-        request.ends.push((
-            *address,
-            other.map(|Endpoint { addresses, .. }| addresses.clone()).unwrap_or_default(),
-        ));
+        request
+            .ends
+            .push((*address, other.map_or_default(|Endpoint { addresses, .. }| addresses.clone())));
         nodes.push(node);
         names.push(name);
     }

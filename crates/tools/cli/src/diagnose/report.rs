@@ -33,7 +33,7 @@ impl<W: Write> Archive<W> {
     /// Adds the files of one node, or the cluster-wide files if `node` is `None`.
     fn add(&mut self, node: Option<&str>, files: Files) -> io::Result<()> {
         let document = |(name, text): (&String, &String)| {
-            let json = Some(text).filter(|_| name.ends_with(".json"));
+            let json = name.ends_with(".json").then_some(text);
             json.and_then(|text| serde_json::from_str::<Value>(text).ok())
         };
         let documents: Vec<Option<Value>> = files.iter().map(document).collect();
@@ -43,9 +43,8 @@ impl<W: Write> Archive<W> {
         let pseudonymize = |text: &str| {
             self.pseudonyms.as_ref().map_or_else(|| text.to_owned(), |it| it.replace_in_text(text))
         };
-        let directory = node
-            .map(|node| format!("nodes/{}/", path_segment(&pseudonymize(node))))
-            .unwrap_or_default();
+        let directory =
+            node.map_or_default(|node| format!("nodes/{}/", path_segment(&pseudonymize(node))));
         for ((name, text), document) in files.into_iter().zip(documents) {
             let text = match document {
                 Some(mut document) => {

@@ -169,7 +169,7 @@ pub(super) fn run_test_steps(
         test.participants().map(|(node, _)| node.name.clone()).collect();
     if participants.is_empty() {
         let first = test.nodes.first().context("there are no nodes")?;
-        let why = first.participant.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let why = first.participant.as_ref().err().map_or_default(ToString::to_string);
         bail!("no node can take part in the test; {}: {why}", first.name);
     }
     test.make_plan();

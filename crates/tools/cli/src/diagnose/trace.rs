@@ -273,7 +273,7 @@ impl Tracer<'_> {
             "Waiting up to {seconds} s for a packet: have the client connect now."
         ));
         route.watched = watch_packet(self.client, self.flow, seconds, &mut route.stages)?;
-        let steps = route.stages.first().map(|(_, steps)| steps.as_slice()).unwrap_or_default();
+        let steps = route.stages.first().map_or_default(|(_, steps)| steps.as_slice());
         let seen: Vec<Step> = steps.iter().filter(|step| step.step == "seen").cloned().collect();
         match (seen.iter().find_map(|step| step.dnat_to), destination) {
             (None, Destination::Direct) => {

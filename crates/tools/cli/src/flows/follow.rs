@@ -82,7 +82,7 @@ fn format_line(flow: &Flow, verdict: Verdict, output: Output) -> String {
             .to_string();
     }
     let (from, to, protocol) = (flow.from.label(), flow.to.label(), &flow.protocol);
-    let port = flow.to.port.map(|port| format!("{port}/")).unwrap_or_default();
+    let port = flow.to.port.map_or_default(|port| format!("{port}/"));
     let connections = pluralize(flow.connections, "connection");
     let detail = match (&flow.refused, &flow.service) {
         (Some(denial), _) => format!("{}: {}", denial.direction, denial.rule),

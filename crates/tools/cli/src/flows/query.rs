@@ -27,7 +27,7 @@ pub(super) fn fetch(
             url_encode(args.node.as_deref().unwrap_or_default()),
             args.all,
             args.refused || matches!(args.verdict[..], [Verdict::Denied | Verdict::Audited]),
-            port.map(|port| format!("&port={port}")).unwrap_or_default(),
+            port.map_or_default(|port| format!("&port={port}")),
         )))
     };
     let port = args.port.map(|port| port.number);

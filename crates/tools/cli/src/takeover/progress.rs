@@ -128,7 +128,7 @@ fn unverified_paths(before: &NodeTakeover, now: &NodeTakeover) -> Option<String>
     let failed = now.paths.iter().filter(|path| !path.answers);
     let failed = failed.filter(|path| path.kind == PathKind::Tunnel || answered_before(path));
     let describe = |PathProbe { peer, kind, address, .. }: &PathProbe| {
-        let address = address.map(|ip| ip.to_string()).unwrap_or_default();
+        let address = address.map_or_default(|ip| ip.to_string());
         match kind {
             PathKind::Tunnel => format!("through the tunnel to {peer}"),
             PathKind::Outbound => format!("to {address} on {peer}"),

@@ -42,7 +42,7 @@ pub(super) fn table(nodes: &[NodeTakeover]) -> String {
             describe_state(node),
         ]
     }));
-    let next = next_step_hint(nodes).map(|next| format!("\n{next}\n")).unwrap_or_default();
+    let next = next_step_hint(nodes).map_or_default(|next| format!("\n{next}\n"));
     format!("{}{}{next}", format_columns(&rows), super::notes::lines(nodes))
 }
 

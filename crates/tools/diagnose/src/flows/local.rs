@@ -214,7 +214,7 @@ fn take_snapshot(
         |connection| builder.add(connection),
     )
     .map_err(|why| format!("cannot read the conntrack table: {why}"))?;
-    let table = builder.finish(previous.map(|previous| at - previous.taken_at).unwrap_or_default());
+    let table = builder.finish(previous.map_or_default(|previous| at - previous.taken_at));
     let interval =
         MIN_DUMP_INTERVAL.max(thread::cpu_time().saturating_sub(used) * DUMP_INTERVAL_FACTOR);
     Ok(Snapshot { taken_at: at, next_due: at + interval, table: Arc::new(table) })

@@ -217,7 +217,7 @@ impl Table {
         let seconds = self.interval.as_secs_f64().max(0.001);
         Flow {
             from: FlowEndpoint { address: key.client, ..FlowEndpoint::default() },
-            to: key.server.map(end).unwrap_or_default(),
+            to: key.server.map_or_default(end),
             service: key.service.map(end),
             protocol: protocol_name(key.protocol),
             connections: sum.connections.into(),

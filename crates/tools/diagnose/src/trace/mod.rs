@@ -135,7 +135,7 @@ fn route_step(prefix: &str, to: IpAddr, lookup: &Result<RouteLookup, NetlinkErro
         }
         Err(_) => "run `agent status` on that node for a possible cause",
     };
-    let error = lookup.as_ref().err().map(ToString::to_string).unwrap_or_default();
+    let error = lookup.as_ref().err().map_or_default(ToString::to_string);
     Step::new("route", false, format!("{prefix}no route to {to} ({error}): {why}"))
 }
 

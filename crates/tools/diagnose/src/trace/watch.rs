@@ -26,8 +26,7 @@ pub(crate) fn events_to_steps(events: &[Event], own: &str, flow: Flow) -> Vec<St
     let (mut from, mut to, mut port) = (flow.from, flow.to, flow.port);
     let (mut tables, mut last_accept) = (Vec::<&str>::new(), None::<&Event>);
     for event in events {
-        let by =
-            || last_accept.map(|event| format!(" by {}", event.location())).unwrap_or_default();
+        let by = || last_accept.map_or_default(|event| format!(" by {}", event.location()));
         if let Some((source, destination)) = event.addresses {
             let new_port = event.port.unwrap_or(port);
             if (destination, new_port) != (to, port) {
@@ -115,7 +114,7 @@ fn trace_packet(
     };
     let limits = Limits { timeout, packets: 1 };
     let (own, packets) = nftrace::collect(&Routing::open()?, selector, limits, is_needed)?;
-    Ok(packets.first().map(|events| events_to_steps(events, &own, flow)).unwrap_or_default())
+    Ok(packets.first().map_or_default(|events| events_to_steps(events, &own, flow)))
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub(super) fn build_overview(
     let mut unlisted = BTreeMap::new();
     for (id, name) in names {
         let (owner, report) = (owners.get(name.as_str()), reports.get(id));
-        let mut paths = report.map(|report| report.paths.clone()).unwrap_or_default();
+        let mut paths = report.map_or_default(|report| report.paths.clone());
         // Probes are answered by the agent, so the path to a node with an unresponsive agent may
         // still work.
         paths.retain(|path| !silent.contains(path.to.as_str()));

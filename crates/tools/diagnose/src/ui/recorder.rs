@@ -110,7 +110,7 @@ async fn update(
         .extend(denials.iter().filter_map(|it| Observation::from_flow(it, machine::now_ms())));
 
     let multicast = ui.flows.multicast.as_ref();
-    let datagrams = multicast.map(Multicast::flows).unwrap_or_default();
+    let datagrams = multicast.map_or_default(Multicast::flows);
     observations.extend(
         datagrams.iter().filter_map(|flow| Observation::from_multicast(flow, machine::now_ms())),
     );

@@ -32,7 +32,7 @@ pub(super) fn build_report(
             paths.extend(all.iter().filter(fits).take(max_paths - paths.len()).cloned());
         }
     }
-    let policies = status.policy.take().map(|policy| policy.pods).unwrap_or_default();
+    let policies = status.policy.take().map_or_default(|policy| policy.pods);
     NodeReport {
         underlay: std::mem::take(&mut status.node.underlay),
         leases: status.ipam.leases as u64,

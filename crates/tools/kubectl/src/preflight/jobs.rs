@@ -157,7 +157,7 @@ fn host_directories(settings: &[(String, String)]) -> Vec<&str> {
 /// Returns a Job whose pod has the agent's view of the host, read-only, and no service account token.
 fn job_manifest(run_id: &str, node: &str, template: &PodTemplate<'_>) -> String {
     let PodTemplate { image, pull_secret, directories } = template;
-    let secrets = pull_secret.map(|name| format!(r#"{{"name":{name:?}}}"#)).unwrap_or_default();
+    let secrets = pull_secret.map_or_default(|name| format!(r#"{{"name":{name:?}}}"#));
     let (mut volumes, mut mounts) = (vec![CA_VOLUME.to_owned()], vec![CA_MOUNT.to_owned()]);
     for (index, path) in directories.iter().enumerate() {
         volumes.push(format!(r#"{{"name":"dir{index}","hostPath":{{"path":{path:?}}}}}"#));

@@ -133,7 +133,7 @@ fn desired_rules(
             None => {}
         }
     }
-    (current.map(at).unwrap_or_default(), unfixed)
+    (current.map_or_default(at), unfixed)
 }
 
 fn diversion_condition(rule: &Rule, found: &Diversion, ranges: &[IpNet]) -> Condition {

@@ -45,7 +45,7 @@ impl Driver {
         if generation != self.inputs.generation {
             self.inputs.generation = generation;
             self.inputs.from_cache = from_cache;
-            let gone = initial_local.map(|pods| self.update_local_pods(&pods)).unwrap_or_default();
+            let gone = initial_local.map_or_default(|pods| self.update_local_pods(&pods));
             if let Err(error) = self.apply_changes(changes, local, synced, gone) {
                 self.record_failure(error);
             }

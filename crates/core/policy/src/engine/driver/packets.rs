@@ -36,7 +36,7 @@ impl Driver {
     }
 
     pub(super) fn log_drops(&mut self, now: Instant) {
-        let drops = self.sockets.log.as_mut().map(|it| it.read(nflog::decode)).unwrap_or_default();
+        let drops = self.sockets.log.as_mut().map_or_default(|it| it.read(nflog::decode));
         let world = &self.inputs.world;
         // Some of these packets were never held, because of the rate limit or for lack of a queue.
         let lookup = |drop: &DeniedPacket| {

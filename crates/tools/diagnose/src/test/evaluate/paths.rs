@@ -67,7 +67,7 @@ pub(super) fn find_failed_paths(test: &Test) -> Vec<FailedPath<'_>> {
                 let source = own.ports.iter().find(|at| at.is_ipv4() == path.to.is_ipv4());
                 let arrived =
                     to.arrivals.iter().find(|(ip, _)| Some(*ip) == source.map(SocketAddr::ip));
-                let arrived = arrived.map(|(_, count)| *count).unwrap_or_default();
+                let arrived = arrived.map_or_default(|(_, count)| *count);
                 faults.extend(classify_loss(path.sent, arrived).map(|fault| FailedPath {
                     from: &from.name,
                     to: &to.name,
@@ -92,7 +92,7 @@ fn format_paths(paths: &[&FailedPath<'_>]) -> String {
     for (from, to, only) in &all {
         let both = all.contains(&(*to, *from, *only));
         if !both || from < to {
-            let family = only.map(|family| format!(" ({family})")).unwrap_or_default();
+            let family = only.map_or_default(|family| format!(" ({family})"));
             named.push(format!("{from} {} {to}{family}", if both { '↔' } else { '→' }));
         }
     }
