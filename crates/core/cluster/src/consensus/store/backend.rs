@@ -20,15 +20,19 @@ pub(super) fn create_database(path: &Path) -> Result<Database, DatabaseError> {
 }
 
 /// Opens an existing redb database, like [`Database::open`], on the real disk or a simulated one.
+/// Verifies the checksum of every page.
 pub(super) fn open_database(path: &Path) -> Result<Database, DatabaseError> {
+    let mut builder = Database::builder();
+    // A check after opening would come too late: redb would have marked a damaged file as open.
+    builder.set_check_integrity_on_open(true);
     let Some(file) = open_simulated(path, false) else {
-        return Database::builder().set_cache_size(CACHE_SIZE_BYTES).open(path);
+        return builder.set_cache_size(CACHE_SIZE_BYTES).open(path);
     };
     let file = file?;
     if file.len() == 0 {
         return Err(io::Error::from(io::ErrorKind::InvalidData).into());
     }
-    Database::builder().create_with_backend(Backend(file))
+    builder.create_with_backend(Backend(file))
 }
 
 #[derive(Debug)]

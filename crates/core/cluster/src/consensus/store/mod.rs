@@ -107,13 +107,7 @@ impl Db {
             Err(e) => return Err(StoreError::Io { what: "open", path, why: e.to_string() }),
         }
         // A corrupt file must produce a `StoreError`, even where redb panics on an assertion.
-        let opened = panics::catch_panic(|| -> Result<Database, redb::Error> {
-            let mut db = open_database(&path)?;
-            if !db.check_integrity()? {
-                return Err(redb::Error::Corrupted("integrity check failed".to_owned()));
-            }
-            Ok(db)
-        });
+        let opened = panics::catch_panic(|| open_database(&path).map_err(redb::Error::from));
         let db = match opened {
             Some(Ok(db)) => db,
             Some(Err(e)) => return Err(classify_open_error(path, &e)),
