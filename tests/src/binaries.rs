@@ -70,7 +70,7 @@ fn find(name: &str) -> Result<PathBuf> {
         }
         bail!("{BIN_DIR_VAR} is set, but {} does not exist", path.display());
     }
-    // Test executables are in `target[/TRIPLE]/PROFILE/deps` and the binaries are one level up.
+    // Test executables are somewhere below `target[/TRIPLE]/PROFILE`, which has the binaries.
     // `make build` puts all of them in the same directory.
     let current_exe = std::env::current_exe()?;
     let profile = current_exe
