@@ -8,6 +8,7 @@ pub mod api;
 pub mod attachment;
 pub mod block_record;
 pub mod checksum;
+pub mod cidr;
 pub mod cni;
 pub mod controller_manager;
 pub mod family;

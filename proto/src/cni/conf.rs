@@ -12,6 +12,7 @@ use super::version::SpecVersion;
 use crate::api::PortMapping;
 use crate::api::canary::Resolver;
 use crate::attachment::AttachmentKey;
+use crate::cidr::Cidr;
 use crate::names::{POD_GATEWAY4, POD_GATEWAY6};
 
 /// A validated network configuration.
@@ -211,7 +212,7 @@ fn parse_ipam(map: &Map<String, Value>) -> Result<Option<Vec<RouteConf>>, CniErr
     for (index, item) in list(map, "routes", "ipam.")?.iter().enumerate() {
         let path = format!("ipam.routes[{index}].");
         let Value::Object(item) = item else { return Err(decode_error(&path, "an object")) };
-        let dst: IpNet = parse_field(item, "dst", &path)?
+        let Cidr(dst) = parse_field(item, "dst", &path)?
             .ok_or_else(|| decode_error(&format!("{path}dst"), "a prefix"))?;
         let gw: Option<IpAddr> = parse_field(item, "gw", &path)?;
         if gw.is_some_and(|gw| gw != IpAddr::V4(POD_GATEWAY4) && gw != IpAddr::V6(POD_GATEWAY6)) {

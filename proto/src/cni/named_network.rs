@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use serde_json::{Map, Value};
 
 use super::error::{CniError, code};
 use super::json::{decode_error, list, object, string};
 use crate::api::NetworkRequest;
+use crate::cidr::parse_cidr;
 use crate::names::{format_mac, parse_mac, pod_mac};
 
 /// The configuration key that names the network.
@@ -111,7 +111,7 @@ fn requested_address(args: &BTreeMap<String, String>) -> Option<&str> {
 
 /// Parses an address. A prefix length is allowed and ignored.
 fn parse_address(text: &str) -> Result<IpAddr, CniError> {
-    let with_prefix = || text.parse::<IpNet>().ok().map(|net| net.addr());
+    let with_prefix = || parse_cidr(text).ok().map(|net| net.addr());
     text.parse().ok().or_else(with_prefix).ok_or_else(|| {
         CniError::new(code::INVALID_CONFIG, format!("the requested address {text:?} is invalid"))
     })

@@ -12,6 +12,7 @@ use axum::response::Response;
 use ipnet::IpNet;
 use serde_json::json;
 use weft_cluster::leases::BackendError;
+use weft_proto::cidr;
 
 use crate::query::{form_values, parse_wait, query_param};
 use crate::response::{
@@ -59,7 +60,8 @@ fn check_id(id: &str) -> Result<(), String> {
 }
 
 fn parse_cidr(ip: &str, len: &str) -> Result<IpNet, String> {
-    format!("{ip}/{len}").parse().map_err(|_| format!("invalid CIDR address: {ip}/{len}"))
+    cidr::parse_cidr(&format!("{ip}/{len}"))
+        .map_err(|_| format!("invalid CIDR address: {ip}/{len}"))
 }
 
 fn parse_subnet(ip: &str, len: &str) -> Result<IpNet, String> {

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 use weft_proto::Family;
+use weft_proto::cidr::parse_cidr;
 
 use crate::reader::Reader;
 use crate::shown::Shown;
@@ -146,7 +147,7 @@ impl FromStr for AddressRange {
     fn from_str(text: &str) -> Result<Self, String> {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let (first, last) = (first.trim(), last.trim());
-        let range = match (text.parse::<IpNet>(), first.parse(), parse_range_end(first, last)) {
+        let range = match (parse_cidr(text), first.parse(), parse_range_end(first, last)) {
             (Ok(cidr), ..) if cidr != cidr.trunc() => {
                 // The whole subnet would include the router and the nodes.
                 return Err(format!(

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_proto::cidr::parse_cidr;
 
 use super::value::{Parsed, escape_excerpt};
 use super::words::{list_items, split_list};
@@ -48,7 +49,7 @@ pub(super) fn parse_selectors(text: &str) -> Parsed<Vec<UplinkSelector>> {
 }
 
 fn parse_selector(text: &str) -> Parsed<UplinkSelector> {
-    if let Ok(cidr) = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
+    if let Ok(cidr) = parse_cidr(text).or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
         return Ok(UplinkSelector::Cidr(IpNet::trunc(&cidr)));
     }
     let shown = escape_excerpt(text);

@@ -12,6 +12,7 @@ use ipnet::{IpNet, Ipv4Net};
 use jiff::{Span, SpanRelativeTo};
 
 use super::words::{list_items, list_keyword, split_list};
+use weft_proto::cidr::parse_cidr;
 use weft_proto::settings::EncryptionMode;
 
 /// A parse result. The error is the reason, and is empty if the expected format is explanation
@@ -68,7 +69,7 @@ pub(super) fn ranges(text: &str) -> Parsed<Vec<IpNet>> {
 /// Parses one pod CIDR. It must have no host bits set, have a size that the ledger accepts, and not
 /// overlap a reserved range.
 pub fn parse_range(text: &str) -> Result<IpNet, String> {
-    let net = text.parse().ok().or_else(|| parse_with_netmask(text));
+    let net = parse_cidr(text).ok().or_else(|| parse_with_netmask(text));
     let net: IpNet = net.ok_or_else(|| format!("`{}` is not a CIDR", escape_excerpt(text)))?;
     if net.addr() != net.network() {
         return Err(format!("host bits are set; the network is {}", net.trunc()));
@@ -92,7 +93,7 @@ pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
 /// Parses a CIDR of either family. A single address stands for its /32 or /128.
 pub(super) fn destination_cidr(item: &str) -> Parsed<IpNet> {
     let host = || item.parse::<IpAddr>().ok().map(IpNet::from);
-    let cidr: Option<IpNet> = item.parse().ok().or_else(|| parse_with_netmask(item)).or_else(host);
+    let cidr = parse_cidr(item).ok().or_else(|| parse_with_netmask(item)).or_else(host);
     let cidr = cidr.ok_or_else(|| format!("`{}` is not a CIDR", escape_excerpt(item)))?;
     if cidr.addr() != cidr.network() {
         return Err(format!("{cidr} has host bits set; the network is {}", cidr.trunc()));
@@ -246,7 +247,7 @@ fn invalid_target_reason(word: &str) -> String {
     if is_address_range(word) {
         return "looks like a range: list each address".to_owned();
     }
-    if word.parse::<IpNet>().is_ok() {
+    if parse_cidr(word).is_ok() {
         return "is a network: list the address of each node".to_owned();
     }
     match word.rsplit_once(':') {
@@ -319,7 +320,7 @@ pub(super) fn expose_ip(text: &str, ranges: &[IpNet]) -> Parsed<Option<IpNet>> {
         };
         IpNet::new(address, range.prefix_len()).map_err(|_| String::new())?
     } else {
-        text.parse::<IpNet>().map_err(|_| String::new())?
+        parse_cidr(text).map_err(|_| String::new())?
     };
     require_unicast(net.addr())?;
     Ok(Some(net))

@@ -6,6 +6,7 @@ use kube::api::{Api, GetParams, ListParams};
 use kube::core::Request;
 use serde::Deserialize;
 use serde_json::Value;
+use weft_proto::cidr::parse_cidr;
 use weft_proto::controller_manager;
 
 use super::{ApiPermission, Kube, KubeError};
@@ -46,7 +47,7 @@ fn parse_controller_manager(pods: &Value) -> Vec<IpNet> {
 }
 
 fn parse_cidrs<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<IpNet> {
-    texts.filter_map(|cidr| cidr.trim().parse().ok()).collect()
+    texts.filter_map(|cidr| parse_cidr(cidr.trim()).ok()).collect()
 }
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {
@@ -58,7 +59,7 @@ fn parse_flannel(json: &str) -> Vec<IpNet> {
     [("EnableIPv4", true, "Network"), ("EnableIPv6", false, "IPv6Network")]
         .into_iter()
         .filter(|(switch, default, _)| config[*switch].as_bool().unwrap_or(*default))
-        .filter_map(|(.., key)| config[key].as_str()?.parse().ok())
+        .filter_map(|(.., key)| parse_cidr(config[key].as_str()?).ok())
         .collect()
 }
 

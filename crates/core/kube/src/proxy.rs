@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use weft_config::NodePortList;
 use weft_http::{Request, Response};
+use weft_proto::cidr::parse_cidr;
 use weft_proto::names::VETH_PREFIX;
 
 /// kube-proxy's default metrics port.
@@ -138,8 +139,7 @@ fn parse_node_port_settings(config: &Value) -> NodePortSettings {
     let mut list = NodePortList::default();
     for item in items {
         // kube-proxy accepts a CIDR with host bits.
-        let item =
-            item.parse().map_or_else(|_| item.to_owned(), |it: IpNet| it.trunc().to_string());
+        let item = parse_cidr(item).map_or_else(|_| item.to_owned(), |it| it.trunc().to_string());
         if let Err(why) = list.add(&item) {
             tracing::debug!("ignoring an entry of kube-proxy's nodePortAddresses: {why}");
         }
@@ -197,7 +197,7 @@ fn parse_cluster_cidrs(config: &Value, local: Option<&Value>) -> Vec<IpNet> {
     let list = local.and_then(|local| field(local, "clusterCIDRs")).and_then(Value::as_array);
     let list = list.into_iter().flatten().filter_map(Value::as_str);
     let nets = list.chain([string_field(config, "clusterCIDR")]).flat_map(|nets| nets.split(','));
-    nets.filter_map(|net| net.trim().parse().ok()).collect()
+    nets.filter_map(|net| parse_cidr(net.trim()).ok()).collect()
 }
 
 /// Checks `masqueradeAll`. The nftables mode has its own setting, and the other modes share the

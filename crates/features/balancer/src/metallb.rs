@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
-use ipnet::IpNet;
 use serde_json::{Value, json};
 use weft_config::LoadBalancerConfig;
+use weft_proto::cidr::parse_cidr;
 
 use crate::plan::routes::PASSWORD_SECRET;
 use crate::resources::{API_VERSION, Resource};
@@ -299,9 +299,7 @@ fn find_unhandled(value: &Value, path: &str, handled: &[&str], found: &mut BTree
 
 /// MetalLB reads a CIDR with host bits, such as `192.0.2.200/27`, as its whole network.
 fn clear_host_bits(range: &Value) -> Value {
-    text(range)
-        .parse::<IpNet>()
-        .map_or_else(|_| range.clone(), |cidr| json!(cidr.trunc().to_string()))
+    parse_cidr(text(range)).map_or_else(|_| range.clone(), |cidr| json!(cidr.trunc().to_string()))
 }
 
 fn common_value<'a>(advertisements: &[&'a Value], field: &str) -> Result<&'a Value> {

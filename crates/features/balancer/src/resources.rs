@@ -12,6 +12,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use weft_bgp::Community;
 use weft_config::AddressRange;
+use weft_proto::cidr::Cidr;
 
 use weft_kube::objects::{Labels, Object, Selector};
 use weft_kube::ready_condition::ResourceCondition;
@@ -150,9 +151,9 @@ pub(crate) struct Egress {
     pub namespace_selector: Selector,
     #[serde(default)]
     pub pod_selector: Selector,
-    #[serde(default, rename = "destinationCIDRs", deserialize_with = "parse_each")]
+    #[serde(default, rename = "destinationCIDRs", deserialize_with = "parse_cidrs")]
     pub destination_cidrs: Vec<IpNet>,
-    #[serde(default, rename = "excludedCIDRs", deserialize_with = "parse_each")]
+    #[serde(default, rename = "excludedCIDRs", deserialize_with = "parse_cidrs")]
     pub excluded_cidrs: Vec<IpNet>,
     max_nodes: Option<usize>,
 }
@@ -166,6 +167,10 @@ impl Egress {
 
 /// Maximum length of a list of addresses or communities.
 const MAX_LIST_LEN: usize = 64;
+
+fn parse_cidrs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<IpNet>, D::Error> {
+    Ok(parse_each(deserializer)?.into_iter().map(|Cidr(net)| net).collect())
+}
 
 fn parse_each<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(
     deserializer: D,

@@ -11,6 +11,7 @@ use serde_json::Value;
 use weft_kube::objects::Selector;
 use weft_netlink::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
 use weft_proto::api::firewall::FirewallMode;
+use weft_proto::cidr;
 
 use crate::rules::{Grant, Rules};
 
@@ -214,7 +215,7 @@ fn parse_port_range(value: &Value) -> Result<(u16, u16)> {
 
 fn parse_cidr(value: &Value) -> Result<IpNet> {
     let text = as_text(value);
-    let net = text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+    let net = cidr::parse_cidr(&text).ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
     let net = net.with_context(|| format!("`{text:.80}` is not an IP address or a CIDR"))?;
     let address = net.addr();
     ensure!(net == net.trunc(), "{net} has host bits: write {} or {address}", net.trunc());

@@ -9,6 +9,7 @@ use weft_kube::objects::ZONE_LABEL;
 use weft_kube::services::{ServiceChanges, ServiceView};
 use weft_kube::watch::{ListProgress, Update};
 use weft_proto::Family;
+use weft_proto::cidr::parse_cidr;
 
 use crate::compile::{LocalNode, compile};
 use crate::model::CompiledService;
@@ -63,7 +64,7 @@ impl Store {
         {
             self.cidrs.remove(&name);
             if let Some(object) = object {
-                let cidrs = object.spec.cidrs.iter().filter_map(|text| text.parse().ok());
+                let cidrs = object.spec.cidrs.iter().filter_map(|text| parse_cidr(text).ok());
                 self.cidrs.insert(name, cidrs.collect());
             }
         }

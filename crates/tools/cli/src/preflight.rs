@@ -13,6 +13,7 @@ use weft_commands::helm_values::HelmValues;
 use weft_commands::{EX_USAGE, MAX_PREFLIGHT_NODES, PreflightArgs};
 use weft_config::{Config, Env, Flags, VARS};
 use weft_preflight::{Inputs, ProbeNeeds, Verdict};
+use weft_proto::cidr::parse_cidr;
 
 use crate::out::{Output, Printer, print_stderr, with_progress};
 use crate::running_config;
@@ -158,6 +159,6 @@ fn parse(env: &dyn Env, flags: &Flags) -> Result<Config> {
 }
 
 fn parse_cidrs(texts: &[String]) -> Result<Vec<IpNet>> {
-    let parse = |text: &String| text.parse().with_context(|| format!("`{text}` is not a CIDR"));
+    let parse = |text: &String| parse_cidr(text).with_context(|| format!("`{text}` is not a CIDR"));
     texts.iter().map(parse).collect()
 }

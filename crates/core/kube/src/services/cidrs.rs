@@ -4,6 +4,7 @@ use ipnet::IpNet;
 use kube::core::params::ListParams;
 use kube::core::{ObjectList, Request};
 use serde::Deserialize;
+use weft_proto::cidr::parse_cidr;
 
 use crate::{ApiPermission, Kube};
 
@@ -25,7 +26,7 @@ struct Spec {
 
 fn ranges(objects: &[ServiceCidr]) -> Vec<IpNet> {
     let texts = objects.iter().flat_map(|object| &object.spec.cidrs);
-    texts.filter_map(|text| text.parse().ok()).collect()
+    texts.filter_map(|text| parse_cidr(text).ok()).collect()
 }
 
 impl Kube {

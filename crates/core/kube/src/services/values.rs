@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_proto::cidr;
 
 use crate::protected::parse_service_ip;
 
@@ -22,7 +23,7 @@ pub fn parse_ip(field: &str, text: &str, problems: &mut Vec<String>) -> Option<I
 
 /// Parses a CIDR, which may have host bits and surrounding spaces, or else adds to `problems`.
 pub fn parse_cidr(field: &str, text: &str, problems: &mut Vec<String>) -> Option<IpNet> {
-    let cidr = text.trim().parse().ok().map(|cidr: IpNet| cidr.trunc());
+    let cidr = cidr::parse_cidr(text.trim()).ok().map(|cidr| cidr.trunc());
     if cidr.is_none() {
         problems.push(format!("{field}: `{text:.64}` is not a CIDR"));
     }

@@ -2,6 +2,7 @@
 
 use ipnet::IpNet;
 use serde_json::{Map, Value};
+use weft_proto::cidr::parse_cidr;
 
 use super::network::Port;
 use super::problem::{PolicyRef, Problem};
@@ -208,7 +209,7 @@ impl PolicyParser {
     }
 
     pub(super) fn cidr(&mut self, value: &Value, field: &str) -> ParseResult<IpNet> {
-        let net = value.as_str().and_then(|text| text.parse::<IpNet>().ok());
+        let net = value.as_str().and_then(|text| parse_cidr(text).ok());
         match net {
             Some(net) => Ok(net.trunc()),
             None => self.reject(

@@ -137,6 +137,8 @@ fn peers() {
         Some(Peer::IpBlock("10.0.0.0/8".parse().unwrap(), vec!["10.1.0.0/16".parse().unwrap()]));
     let written = json!({ "ipBlock": { "cidr": "10.0.0.3/8", "except": ["10.1.0.0/16"] } });
     assert_eq!(of(written), block);
+    let padded = json!({ "ipBlock": { "cidr": "010.0.0.0/8", "except": ["10.001.0.0/16"] } });
+    assert_eq!(of(padded), block);
     for invalid in [
         json!({ "ipBlock": { "cidr": "10.0.0.0/99" } }),
         json!({ "ipBlock": { "cidr": "10.0.0.0/8", "except": ["x"] } }),
