@@ -7,10 +7,8 @@ use weft_tests::stream::SteadyStream;
 use weft_tests::{Cluster, Pod, Result, WAIT_TIMEOUT, wait_until};
 
 use super::bulk::{Transfer, addresses, send_batches, set_offloads};
-use super::underlay::{assert_no_checksum_errors, wait_for_echoes};
-use super::{
-    PORT, SERVICE_IP, forwarded_packets, install_forward_counters, wait_for_bypass, wait_programs,
-};
+use super::underlay::{TcpFlow, assert_no_checksum_errors, wait_for_echoes};
+use super::{PORT, SERVICE_IP, forwarded_packets, install_forward_counters, wait_programs};
 
 fn start() -> Result<(Cluster, Vec<Pod>)> {
     let builder = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48");
@@ -25,17 +23,17 @@ fn start() -> Result<(Cluster, Vec<Pod>)> {
 }
 
 /// Repeats `transfer` until each node forwards fewer than `limit` of its packets on the slow path.
-fn wait_fast(
+fn wait_fast<T>(
     cluster: &Cluster,
     address: IpAddr,
     limit: u64,
-    transfer: impl Fn() -> Result<usize>,
+    transfer: impl Fn() -> Result<T>,
 ) -> Result {
     for node in cluster.nodes() {
-        let mut result = Ok(0);
+        let mut result = Ok(());
         wait_until(&format!("data for {address} to skip the forward hook"), WAIT_TIMEOUT, || {
             let before = forwarded_packets(node, address)?;
-            result = transfer();
+            result = transfer().map(drop);
             Ok(result.is_err() || forwarded_packets(node, address)? < before + limit)
         })?;
         result?;
@@ -70,9 +68,8 @@ fn a_connection_through_a_service_takes_the_fast_path() -> Result {
     let rule = format!("ip daddr {SERVICE_IP} tcp dport 80 dnat to {at}");
     let chain = format!("chain c {{ type nat hook prerouting priority dstnat; {rule}; }}");
     cluster.node(1).exec(&["nft", &format!("table ip nat {{ {chain}; }}")])?;
-    let stream = SteadyStream::start_via(&pods[0].netns(), &pods[1].netns(), at, via.into())?;
-    wait_for_bypass(&cluster, &stream, at.ip())?;
-    stream.stop().map(drop)
+    let flow = TcpFlow::connect(&pods[0], &pods[1], at, Some(via.into()))?;
+    wait_fast(&cluster, at.ip(), 20, || flow.exchange_small())
 }
 
 #[test]

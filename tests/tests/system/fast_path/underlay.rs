@@ -75,7 +75,17 @@ pub(super) struct TcpFlow {
 
 impl TcpFlow {
     pub(super) fn new(from: &Pod, to: &Pod, address: IpAddr) -> Result<Self> {
-        let (client, server) = connect_in(&from.netns(), &to.netns(), (address, 0).into(), None)?;
+        Self::connect(from, to, (address, 0).into(), None)
+    }
+
+    /// Connects to `at`, through the address `via` if there is one.
+    pub(super) fn connect(
+        from: &Pod,
+        to: &Pod,
+        at: SocketAddr,
+        via: Option<SocketAddr>,
+    ) -> Result<Self> {
+        let (client, server) = connect_in(&from.netns(), &to.netns(), at, via)?;
         [&client, &server].iter().try_for_each(|end| end.set_nodelay(true))?;
         Ok(Self { client, server })
     }
