@@ -47,6 +47,9 @@ pub mod tap;
 pub mod tls_proxy;
 pub mod wait;
 
+// Keeps Cargo from reporting it as unused. Cargo.toml says why it is not a dev-dependency.
+use kube_runtime as _;
+
 pub use apiserver::ApiServer;
 pub use cluster::Cluster;
 pub use node::Node;
