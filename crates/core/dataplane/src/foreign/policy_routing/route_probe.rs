@@ -50,7 +50,7 @@ impl<'a> RouteProber<'a> {
         let pods = pods.filter_map(|(net, route)| Some((net.addr(), index(&route.dev)?)));
         let pods: BTreeMap<_, _> = pods.collect();
         let peers = observed.routes.iter().filter(|(_, route)| route.is_to_peer());
-        let remote = peers.map(|((net, _), _)| net.addr()).find(of_family);
+        let remote = peers.map(|((net, _), _)| probe_address(net, &desired.ranges)).find(of_family);
         Self {
             observed,
             node: desired.source(family).into_iter().chain(host).collect(),
@@ -133,6 +133,16 @@ impl<'a> RouteProber<'a> {
             (format!("leave through {device}"), route.dst.prefix_len() > range.prefix_len());
         is_diverted.then_some(Diversion { to, outcome, deliberate })
     }
+}
+
+/// Returns the destination with which to probe the route to a peer's block.
+///
+/// The first address of an IPv6 range is this node's subnet-router anycast address. Table `local` has
+/// its route, so a probe to it would never reach a foreign rule.
+fn probe_address(block: &IpNet, ranges: &[IpNet]) -> IpAddr {
+    let first = block.network();
+    let is_anycast = first.is_ipv6() && ranges.iter().any(|range| range.network() == first);
+    if is_anycast { block.broadcast() } else { first }
 }
 
 /// Looks up the route that a packet would take, if there is one.

@@ -163,6 +163,27 @@ fn a_node_replies_to_its_pods_despite_a_per_address_ipv6_table() {
     );
 }
 
+/// The first address of an IPv6 pod CIDR is each node's subnet-router anycast address, which no
+/// foreign rule can divert. It also starts the block of the cluster's first node.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs root")]
+fn a_node_without_pods_reaches_the_first_ipv6_block_despite_a_foreign_table() {
+    let ns = node("first");
+    let mut intent = intent();
+    let first_peer = Arc::make_mut(&mut intent.peers).values_mut().next().unwrap();
+    std::mem::swap(&mut first_peer.blocks, &mut intent.blocks);
+    intent.own_addresses = ["10.32.2.1", "fd00:32::2:1"].map(|ip| ip.parse().unwrap()).into();
+    let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
+    apply_intent(&handle, &intent);
+    eventually("the anycast route", || {
+        ns.sh("ip -6 route show table local").contains("anycast fd00:32:: dev weft ")
+    });
+    ns.sh("ip -6 route add default dev eth0 table 100 && ip -6 rule add priority 1000 lookup 100");
+    eventually("a route through the tunnel", || {
+        ns.sh("ip route get fd00:32::5").contains("dev weft-vx")
+    });
+}
+
 /// Mimics a VPN client with a kill switch.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs root")]
