@@ -77,6 +77,8 @@ impl Access {
     }
 
     fn tls_config(&self) -> Result<ClientConfig, AccessError> {
+        // kube uses the process's default provider. Install the same one that the mesh uses.
+        let _already_installed = crypto_provider().install_default();
         let mut config = self.config.clone();
         let is_plain_http = config.cluster_url.scheme_str() == Some("http");
         if is_plain_http {
@@ -152,6 +154,12 @@ fn without_ca_reloading(mut config: kube::Config, error: &kube::Error) -> Option
 /// Parses the value of `tls-server-name`.
 pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, AccessError> {
     name.to_owned().try_into().map_err(|e| format!("tls-server-name `{name}`: {e}"))
+}
+
+/// Returns the cryptography for connections to the API server.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but weft uses it throughout")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 /// Pairs a client certificate with its key. rustls cannot parse X.509 v1 certificates, which

@@ -47,7 +47,7 @@ D9iA0JV00qVz8ROOfo3wgaUN4U2hRANCAARBy+zF1FGNAmKotZmp6NCq70P78f2Y
 /// Serves one request on each of `connections` connections. The thread returns the requests that it
 /// received.
 fn serve(connections: usize) -> (SocketAddr, std::thread::JoinHandle<Vec<String>>) {
-    let provider = Arc::new(crate::crypto_provider());
+    let provider = Arc::new(crypto_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -104,7 +104,6 @@ fn skipping_verification(address: SocketAddr) -> Access {
 }
 
 fn access(address: SocketAddr) -> Access {
-    let _already_installed = crate::crypto_provider().install_default();
     Access::new(format!("https://{address}").parse().unwrap())
 }
 
@@ -197,7 +196,6 @@ async fn a_service_account_may_have_an_edited_ca_bundle() {
 
 #[tokio::test]
 async fn a_kubeconfig_may_use_relative_paths_and_an_edited_ca_bundle() {
-    let _already_installed = crate::crypto_provider().install_default();
     let (address, server) = serve(2);
     let dir = TempDir::new();
     // The kubelet keeps its certificate and its key in one file.

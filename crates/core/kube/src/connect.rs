@@ -105,19 +105,11 @@ pub(crate) fn has_kubeconfig_changed(path: &Path, hash: u64) -> bool {
         .is_ok_and(|access| access.settings_hash() != hash && access.tls(()).is_ok())
 }
 
-/// Returns the cryptography for connections to the API server.
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but weft uses it throughout")]
-pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}
-
 /// Reads the settings of `source`, without a service account's token and `KUBE_APISERVER`.
 pub(crate) fn read_access(
     config: &Kubernetes,
     source: &ConfigSource,
 ) -> Result<Option<Access>, ConnectError> {
-    // More than one crypto provider may be linked in. Use the same one as the mesh.
-    let _already_installed = crypto_provider().install_default();
     match source {
         ConfigSource::None => Ok(None),
         ConfigSource::Kubeconfig(path) => kubeconfig::read(path)

@@ -60,7 +60,8 @@ pub mod timing;
 pub mod watch;
 pub mod workload_pods;
 
-pub use connect::{ConnectError, crypto_provider};
+pub use access::crypto_provider;
+pub use connect::ConnectError;
 pub use error::{AuthProblem, KubeError, format_error_chain};
 pub use outage::OutageEndSignal;
 pub use permission::ApiPermission;

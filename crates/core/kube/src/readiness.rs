@@ -35,7 +35,6 @@ impl std::fmt::Display for Readiness {
 
 /// Requests `/readyz` on a new connection. The certificate is not verified, as in a kubelet's probe.
 pub async fn check_readiness(server: SocketAddr) -> Readiness {
-    let _already_installed = crate::crypto_provider().install_default();
     let request = async {
         let url = format!("https://{server}");
         let mut access = Access::new(url.parse().ok()?);
