@@ -49,6 +49,7 @@ mod tests {
             ("fd00::0010/128", "fd00::10/128"),
         ] {
             assert_eq!(parse_cidr(text).unwrap().to_string(), expected);
+            assert_eq!(text.parse::<Cidr>().unwrap().0.to_string(), expected);
         }
     }
 
@@ -65,6 +66,7 @@ mod tests {
             "010.1.0.0/33",
         ] {
             assert!(parse_cidr(text).is_err(), "{text}");
+            assert!(text.parse::<Cidr>().is_err(), "{text}");
         }
     }
 }
