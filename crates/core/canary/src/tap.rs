@@ -9,13 +9,14 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nix::libc::{ENOBUFS, NETLINK_NETFILTER};
+use nix::libc::ENOBUFS;
 use nix::poll::{PollFd, PollFlags};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::sync::Semaphore;
 use weft_netlink::codec::messages;
 use weft_netlink::socket::{NetlinkError, NetlinkSocket, try_receive};
 use weft_netlink::thread::poll;
+use weft_netlink::uapi::NETLINK_NETFILTER;
 use weft_nftables::batch::Batch;
 use weft_nftables::chain::{ChainSpec, Fingerprint};
 use weft_nftables::expr::Rule;

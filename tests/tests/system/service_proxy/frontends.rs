@@ -8,7 +8,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use serde_json::json;
 use weft_netlink::conntrack;
 use weft_netlink::socket::NetlinkSocket;
-use weft_netlink::uapi::IPPROTO_UDP;
+use weft_netlink::uapi::{IPPROTO_UDP, NETLINK_NETFILTER};
 use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_tests::conditions::wait_condition;
@@ -297,8 +297,7 @@ fn masquerading_avoids_the_udp_ports_of_the_tunnels() -> Result {
     let lab = Lab::start(&[("VXLAN_PORT", &VXLAN_PORT.to_string())])?;
     lab.serve("c")?;
     let entries = lab.node(1).netns().run(|| -> Result<_> {
-        let (mut socket, mut all) =
-            (NetlinkSocket::open(nix::libc::NETLINK_NETFILTER)?, Vec::new());
+        let (mut socket, mut all) = (NetlinkSocket::open(NETLINK_NETFILTER)?, Vec::new());
         conntrack::dump(&mut socket, conntrack::Filter::All, |entry| all.push(entry.reply))?;
         Ok(all)
     })??;

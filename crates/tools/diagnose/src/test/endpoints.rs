@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use nix::libc::{IPPROTO_TCP, NETLINK_NETFILTER};
 use weft_netlink::conntrack::{self, Tuple};
 use weft_netlink::socket::NetlinkSocket;
+use weft_netlink::uapi::{IPPROTO_TCP, NETLINK_NETFILTER};
 
 /// Takes the source and destination of each connection, and maps destinations to their addresses
 /// after DNAT. Leaves out connections without DNAT or without a readable conntrack entry.
@@ -16,7 +16,7 @@ pub(super) fn read_endpoints(
         return BTreeMap::new();
     };
     let read = |&(from, to): &(SocketAddr, SocketAddr)| {
-        let tuple = Tuple::new(IPPROTO_TCP as u8, from, to);
+        let tuple = Tuple::new(IPPROTO_TCP, from, to);
         let endpoint = conntrack::get(&mut socket, tuple).ok()??.reply.source;
         (endpoint != to).then_some((to, endpoint))
     };
