@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
-use rtnetlink::packet_core::Parseable;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use weft_proto::Family;
 use weft_proto::names::{BRIDGE, RT_PROTOCOL, is_host_ifname};
 
@@ -17,9 +15,10 @@ use super::model::{
 };
 use super::netlink::Kernel;
 use super::tunnels::is_tunnel;
+use weft_netlink::dump_retry;
+use weft_netlink::route::{self, Address};
 use weft_netlink::socket::{NetlinkError, NetlinkSocket};
 use weft_netlink::uapi::*;
-use weft_netlink::{dump_retry, route};
 use weft_proto::names::IPVS_DEVICE;
 
 type NamesByIndex<'a> = BTreeMap<u32, &'a str>;
@@ -31,9 +30,9 @@ pub(crate) fn read_addresses(
     out: &mut Observed,
 ) -> Result<(), NetlinkError> {
     let mut found = Vec::new();
-    for message in dump_addresses(socket)? {
-        let scope = u8::from(message.header.scope);
-        let Some((dev, net, flags)) = parse_addr(&message, names) else { continue };
+    for Address { link, address, prefix_len, scope, flags } in dump_addresses(socket)? {
+        let Some(&dev) = names.get(&link) else { continue };
+        let Ok(net) = IpNet::new(address, prefix_len) else { continue };
         if is_weft_device(dev) && net.addr() == PLACEHOLDER_ADDR {
             out.with_placeholder.insert(dev.to_owned());
         } else if is_weft_device(dev) && is_from_dhcp(&net, flags) {
@@ -41,9 +40,9 @@ pub(crate) fn read_addresses(
         // The kernel adds an IPv6 link-local address to the tunnel device. Only global addresses
         // count.
         } else if (dev == BRIDGE || is_tunnel(dev)) && scope == 0 {
-            out.addrs.insert((dev.to_owned(), net), flags.contains(AddressFlags::NoPrefixRoute));
+            out.addrs.insert((dev.to_owned(), net), flags & IFA_F_NOPREFIXROUTE != 0);
         } else if !is_weft_device(dev) && scope < RT_SCOPE_HOST {
-            if flags.contains(AddressFlags::Deprecated) {
+            if flags & IFA_F_DEPRECATED != 0 {
                 out.host.deprecated.insert(net.addr());
             }
             if scope == 0 && is_dynamic_ipv6(&net, flags) {
@@ -61,72 +60,43 @@ pub(crate) fn read_addresses(
 }
 
 /// Returns all addresses, grouped by device and family.
-fn dump_addresses(socket: &mut NetlinkSocket) -> Result<Vec<AddressMessage>, NetlinkError> {
+fn dump_addresses(socket: &mut NetlinkSocket) -> Result<Vec<Address>, NetlinkError> {
     let request = route::dump(RTM_GETADDR, None);
     let read = |found: &mut Vec<_>| {
-        socket.for_each(&request, |payload| found.extend(AddressMessage::parse(payload).ok()))
+        socket.for_each(&request, |payload| found.extend(Address::parse(payload)))
     };
     dump_retry::merge_interrupted(read, merge_addresses)
 }
 
 /// Merges the result of a repeated dump into `all`, without duplicates.
-fn merge_addresses(all: &mut Vec<AddressMessage>, found: Vec<AddressMessage>) {
-    let group_key =
-        |address: &AddressMessage| (address.header.index, u8::from(address.header.family));
-    let ip = |attribute: &AddressAttribute| match attribute {
-        AddressAttribute::Address(ip) | AddressAttribute::Local(ip) => Some(*ip),
-        _ => None,
-    };
-    let identity = |address: &AddressMessage| {
-        let ips: Vec<_> = address.attributes.iter().filter_map(ip).collect();
-        (group_key(address), address.header.prefix_len, ips)
-    };
+fn merge_addresses(all: &mut Vec<Address>, found: Vec<Address>) {
+    let identity = |entry: &Address| (entry.link, entry.address, entry.prefix_len);
     let known: BTreeSet<_> = all.iter().map(identity).collect();
-    all.extend(found.into_iter().filter(|address| !known.contains(&identity(address))));
-    all.sort_by_key(group_key);
+    all.extend(found.into_iter().filter(|entry| !known.contains(&identity(entry))));
+    all.sort_by_key(|entry| (entry.link, entry.address.is_ipv6()));
 }
 
 /// Returns a sort key that is higher the less likely the address is to be the node's permanent one.
 /// Sorting is needed because the kernel lists the newest IPv6 address first: a SLAAC address before
 /// the static one, and a floating virtual IP before both.
-fn volatility(net: &IpNet, flags: AddressFlags) -> (bool, bool, bool) {
-    let temporary = AddressFlags::Secondary | AddressFlags::Deprecated | AddressFlags::DadFailed;
+fn volatility(net: &IpNet, flags: u32) -> (bool, bool, bool) {
+    let temporary = IFA_F_SECONDARY | IFA_F_DEPRECATED | IFA_F_DADFAILED;
     let is_host_prefix = net.prefix_len() == net.max_prefix_len();
-    (flags.intersects(temporary), is_host_prefix, is_dynamic_ipv6(net, flags))
+    (flags & temporary != 0, is_host_prefix, is_dynamic_ipv6(net, flags))
 }
 
 /// Returns true for an address with a lifetime, or a self-assigned IPv4 link-local address (used
 /// when no DHCP server replies). On a weft device, these only come from a DHCP client that mistakes
 /// the device for a NIC.
-fn is_from_dhcp(net: &IpNet, flags: AddressFlags) -> bool {
+fn is_from_dhcp(net: &IpNet, flags: u32) -> bool {
     let self_assigned =
         |ip: Ipv4Addr| ip.is_link_local() && net.prefix_len() < net.max_prefix_len();
-    !flags.contains(AddressFlags::Permanent)
-        || matches!(net.addr(), IpAddr::V4(ip) if self_assigned(ip))
+    flags & IFA_F_PERMANENT == 0 || matches!(net.addr(), IpAddr::V4(ip) if self_assigned(ip))
 }
 
 /// Returns true for an IPv6 address with a limited lifetime.
-fn is_dynamic_ipv6(net: &IpNet, flags: AddressFlags) -> bool {
-    net.addr().is_ipv6() && !flags.contains(AddressFlags::Permanent)
-}
-
-fn parse_addr<'a>(
-    message: &AddressMessage,
-    names: &NamesByIndex<'a>,
-) -> Option<(&'a str, IpNet, AddressFlags)> {
-    let dev = names.get(&message.header.index)?;
-    let mut address = None;
-    let mut flags = AddressFlags::empty();
-    for attribute in &message.attributes {
-        match attribute {
-            // On a point-to-point link, `IFA_ADDRESS` is the peer's address.
-            AddressAttribute::Local(local) => address = Some(*local),
-            AddressAttribute::Address(ip) => address = address.or(Some(*ip)),
-            AddressAttribute::Flags(all) => flags = *all,
-            _ => {}
-        }
-    }
-    Some((dev, IpNet::new(address?, message.header.prefix_len).ok()?, flags))
+fn is_dynamic_ipv6(net: &IpNet, flags: u32) -> bool {
+    net.addr().is_ipv6() && flags & IFA_F_PERMANENT == 0
 }
 
 /// Reads the host's addresses and routes, excluding weft's own.

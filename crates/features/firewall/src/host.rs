@@ -84,7 +84,7 @@ impl Host {
     pub(crate) fn from_links(links: &[Link], addresses: &[Address]) -> Self {
         let mut host = Self::default();
         let names = BTreeMap::from_iter(links.iter().map(|link| (link.index, link.name.as_str())));
-        for Address { link, address, prefix_len } in addresses {
+        for Address { link, address, prefix_len, .. } in addresses {
             match names.get(link) {
                 Some(&IPVS_DEVICE) => {
                     host.ipvs_addresses.insert(*address);

@@ -179,7 +179,7 @@ fn append_encap(line: &mut String, tunnel: Option<Tunnel>) {
 }
 
 fn format_address(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
-    let Address { link, address, prefix_len } = Address::parse(payload)?;
+    let Address { link, address, prefix_len, .. } = Address::parse(payload)?;
     let mut line = format!("{address}/{prefix_len}");
     append_field(&mut line, "dev", link_name(links, Some(link)));
     Some(line)

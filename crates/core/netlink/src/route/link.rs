@@ -176,15 +176,21 @@ pub struct Address {
     pub address: IpAddr,
     /// Prefix length.
     pub prefix_len: u8,
+    /// One of `RT_SCOPE_*`.
+    pub scope: u8,
+    /// The `IFA_F_*` flags.
+    pub flags: u32,
 }
 
 impl Address {
     /// Parses the payload of an `RTM_NEWADDR` message.
     pub fn parse(payload: &[u8]) -> Option<Self> {
-        let body = payload.get(8..)?;
+        let (&[_, prefix_len, low_flags, scope, ..], body) = payload.split_first_chunk::<8>()?;
         // On a point-to-point link, `IFA_ADDRESS` is the peer's address.
         let address = ip(attr(body, IFA_LOCAL).or_else(|| attr(body, IFA_ADDRESS))?)?;
-        Some(Self { link: u32_at(payload, 4)?, address, prefix_len: payload[1] })
+        // The header has room for only the first eight flags.
+        let flags = attr_u32(body, IFA_FLAGS).unwrap_or(low_flags.into());
+        Some(Self { link: u32_at(payload, 4)?, address, prefix_len, scope, flags })
     }
 }
 

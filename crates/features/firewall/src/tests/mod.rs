@@ -180,6 +180,8 @@ fn a_member_reports_only_the_addresses_that_it_connects_from() {
             link: index,
             address: it.addr(),
             prefix_len: it.prefix_len(),
+            scope: 0,
+            flags: 0,
         }));
     }
     let found = Host::from_links(&links, &addresses).source_addresses;
