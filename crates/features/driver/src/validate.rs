@@ -7,6 +7,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use ipnet::{IpNet, Ipv4Net};
 use weft_ipam::ledger::check_network_name;
 use weft_proto::api::named_networks::{Isolation, MAX_EXCLUDED_ADDRESSES};
+use weft_proto::cidr::parse_cidr;
 use weft_proto::names::parse_mac;
 
 use crate::protocol::{
@@ -51,7 +52,7 @@ pub(crate) fn pool(request: &RequestPool, random: [u8; 3]) -> anyhow::Result<Poo
         return Ok(PoolId { subnet: IpAddr::from([0, a, b, c]).into(), range: None });
     }
     let parse = |flag: &str, text: &str| -> anyhow::Result<IpNet> {
-        text.parse().with_context(|| format!("{flag} {text:?} is not a CIDR"))
+        parse_cidr(text).with_context(|| format!("{flag} {text:?} is not a CIDR"))
     };
     let subnet = parse("--subnet", &request.pool)?;
     ensure!(subnet == subnet.trunc(), "{subnet} is not aligned: did you mean {}?", subnet.trunc());

@@ -11,6 +11,7 @@ use weft_proto::api::dns::NameRecord;
 use weft_proto::api::named_networks::{HOST_USER, host_lease_id};
 use weft_proto::api::routes::Route;
 use weft_proto::api::{JoinNetwork, LeaseInfo, NetworkInfo};
+use weft_proto::cidr::parse_cidr;
 use weft_proto::ledger::{Isolation, format_ranges};
 use weft_status::format_columns;
 
@@ -75,7 +76,9 @@ fn create(
     output: Output,
 ) -> anyhow::Result<ExitCode> {
     let parse = |text: &String| {
-        text.parse().ok().with_context(|| format!("`{text}` is not a CIDR, such as 10.47.0.0/24"))
+        parse_cidr(text)
+            .ok()
+            .with_context(|| format!("`{text}` is not a CIDR, such as 10.47.0.0/24"))
     };
     let request = JoinNetwork {
         subnets: subnets.iter().map(parse).collect::<anyhow::Result<_>>()?,

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
+use weft_proto::cidr::parse_cidr;
 use weft_proto::names;
 
 use super::previous_cni::PreviousCni;
@@ -48,7 +49,7 @@ pub struct Args {
     #[arg(long)]
     pub name: Option<String>,
     /// Underlay network between the nodes, IPv4 or IPv6.
-    #[arg(long, default_value = "172.31.117.0/24", value_name = "CIDR")]
+    #[arg(long, default_value = "172.31.117.0/24", value_name = "CIDR", value_parser = parse_cidr)]
     pub base: IpNet,
     /// Set an environment variable on all agents, such as ENCRYPTION=prefer. Can be repeated.
     #[arg(long, value_name = "NAME=VALUE")]

@@ -32,6 +32,7 @@ fn a_network_is_the_same_on_every_node_until_the_last_one_leaves() -> Result {
     for (line, code, expected) in [
         ("ls", 0, "app   10.47.255.0/24  isolated  n1"),
         ("create app --subnet 10.47.1.0/24", 1, "already exists with 10.47.255.0/24"),
+        ("create app --subnet 010.047.1.0/24", 1, "already exists with 10.47.255.0/24"),
         ("create app --internal", 1, "this request is for an internal network"),
         ("create web --subnet 10.47.255.0/25", 1, "of the network `app`; 10.47.254.0/24 is free"),
         ("create web --subnet 192.168.7.0/24", 1, "not inside the pod CIDR 10.32.0.0/12"),
