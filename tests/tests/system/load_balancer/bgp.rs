@@ -27,7 +27,7 @@ fn connections_survive_when_bird_rehashes() -> Result {
     let mut config = r#"router id 172.31.117.1; protocol device {}
         protocol kernel { merge paths; ipv4 { export all; }; }
         protocol kernel { merge paths; ipv6 { export all; }; }
-        protocol bfd { interface "*" { interval 200 ms; multiplier 3; }; }"#
+        protocol bfd { interface "*" { interval 200 ms; multiplier 15; }; }"#
         .to_owned();
     for number in ALL_NODES {
         config += &format!(
@@ -76,7 +76,9 @@ fn survive_rehash(config: &str, script: &str) -> Result {
     let mut lab = Lab::start(&[("LOAD_BALANCER_RANGE", ROUTED_RANGES)])?;
     let _router = start_router(&lab, config, script)?;
     lab.api()?.put(&json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "kube-system", "name": "weft-bgp"}, "data": {"tor": "c2VjcmV0Cg=="}}))?;
-    let mut spec = json!({"address": OUTSIDE_IP.0[0], "asn": 65001, "localASN": 4_200_000_001_u32, "passwordKey": "tor", "bfd": {}, "announcePodCIDRs": true});
+    // A busy machine can stall a process for the default detection time of 600 ms. The agents and the
+    // routers use 3 s, which is still far less than BGP alone needs to withdraw the routes.
+    let mut spec = json!({"address": OUTSIDE_IP.0[0], "asn": 65001, "localASN": 4_200_000_001_u32, "passwordKey": "tor", "bfd": {"multiplier": 15}, "announcePodCIDRs": true});
     lab.api()?.put(&resource("BGPRouter", "tor", &spec))?;
     wait_until("the wrong AS number to be reported", CONDITION_TIMEOUT, || {
         Ok(wait_condition(lab.node(1), &Reason::BgpSessionDown)?.message.contains("65000"))
