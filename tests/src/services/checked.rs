@@ -1,5 +1,6 @@
 //! Connections that must keep their server and their source address.
 
+use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -25,20 +26,28 @@ pub struct CheckedConnection {
 impl CheckedConnection {
     /// Connects from the calling thread's namespace, and makes the first request.
     pub(super) fn open(target @ (transport, to): Target, timeout: Duration) -> Result<Self> {
+        Self::start(target, Connection::open(transport, to, timeout))
+    }
+
+    /// Makes the first request on a connection that was just opened.
+    fn start(target @ (transport, to): Target, opened: io::Result<Connection>) -> Result<Self> {
         let what = || format!("a new {transport:?} connection to {to}");
-        let mut connection = Connection::open(transport, to, timeout).with_context(what)?;
+        let mut connection = opened.with_context(what)?;
         let first_reply = connection.request().with_context(what)?;
         Ok(Self { connection, first_reply, target, last_used: Instant::now() })
     }
 
-    /// Opens a connection from `client` to each target. Raises the limit on open files first.
+    /// Opens a long-lived connection from `client` to each target. Raises the limit on open files first.
     pub(super) fn open_all(
         client: &Netns,
         targets: impl Iterator<Item = Target> + Send,
         timeout: Duration,
     ) -> Result<Vec<Self>> {
         raise_file_limit()?;
-        client.run(|| targets.map(|target| Self::open(target, timeout)).collect())?
+        let open = |target @ (transport, to): Target| {
+            Self::start(target, Connection::open_long_lived(transport, to, timeout))
+        };
+        client.run(|| targets.map(open).collect())?
     }
 
     /// Makes a request, and checks the reply.

@@ -11,7 +11,7 @@ use weft_lab::eintr::retry_on_eintr;
 use weft_lab::netns::Netns;
 use weft_proto::Family;
 
-use crate::source_ports::bind_udp;
+use crate::source_ports::{bind_tcp, bind_udp};
 
 /// The port on which an [`EchoServer`] listens.
 pub const ECHO_PORT: u16 = 7070;
@@ -99,6 +99,21 @@ impl Connection {
             return Ok(Self::Tcp(stream));
         }
         Self::connect_udp(bind_udp(Family::of(to.ip()).unspecified())?, to, timeout)
+    }
+
+    /// Like [`Self::open`], but a TCP connection also gets the least recently used source port.
+    pub(super) fn open_long_lived(
+        transport: Transport,
+        to: SocketAddr,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        if transport == Transport::Udp {
+            return Self::open(transport, to, timeout);
+        }
+        let socket = bind_tcp(Family::of(to.ip()).unspecified())?;
+        socket.connect_timeout(&to.into(), timeout)?;
+        socket.set_read_timeout(Some(timeout))?;
+        Ok(Self::Tcp(socket.into()))
     }
 
     /// Like [`Self::open`], for UDP with a chosen source port.
