@@ -29,7 +29,7 @@ fn address_options_work_and_a_name_or_a_subnet_is_enough() -> Result {
     two.run("static", &["--network", "ranged", "--ip", "10.46.0.10"])?;
     expect_error(two.run("clash", &["--network", "ranged", "--ip", "10.46.0.129"]), "reserved")?;
     two.wait_answer("static", "10.46.0.130", 80, "dynamic")?;
-    one.sh("docker restart -t 0 dynamic")?;
+    one.sh("docker restart dynamic")?;
     two.wait_answer("static", "10.46.0.130", 80, "dynamic")?;
 
     one.sh("docker network connect chosen dynamic")?;
@@ -111,7 +111,7 @@ fn the_survivor_of_two_hosts_recreates_its_network_and_repeats_no_manual_start()
 
     host.run("db", &["--network", "app", "--restart", "always"])?;
     let pid = host.inspect("web", "{{.State.Pid}}")?;
-    host.sh("docker stop -t 0 db")?;
+    host.sh("docker stop db")?;
     cluster.node_mut(3 - voter).kill9()?;
     expect_error(host.sh("docker start db"), "temporary failure")?;
     host.sh(&format!("kill -KILL {pid}"))?;

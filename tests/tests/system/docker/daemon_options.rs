@@ -29,7 +29,7 @@ fn the_gateway_bridge_gets_the_daemons_defaults_and_one_without_them_is_reported
     let from_lan = || ask_from(&cluster.underlay(), SocketAddr::new(node.plan.address, 8080));
     wait_until("the open port", WAIT_TIMEOUT, || Ok(from_lan()? == "db"))?;
 
-    host.sh("docker stop -t 0 db")?;
+    host.sh("docker stop db")?;
     host.stop_daemon(DOCKERD)?;
     host.start_daemon(DOCKERD, &[DOCKERD, BIND_TO_LOOPBACK])?;
     host.wait_dockerd()?;

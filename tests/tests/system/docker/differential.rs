@@ -165,8 +165,7 @@ fn random_command(rng: &mut SeededRng, container: usize, exists: bool) -> String
     if !exists {
         let flags = random_endpoint(rng, container, first, "--network-alias");
         return format!(
-            "docker run -d --name @{container} --network {} -p #{container}:80 --stop-timeout 0 \
-             {flags} {IMAGE}",
+            "docker run -d --name @{container} --network {} -p #{container}:80 {flags} {IMAGE}",
             NETWORKS[first]
         );
     }
@@ -182,10 +181,10 @@ fn random_command(rng: &mut SeededRng, container: usize, exists: bool) -> String
         }
         3 => format!("network disconnect {second}"),
         4 => format!("rename @{container} @old{container} && docker rename @old{container}"),
-        5 => "stop -t 0".to_owned(),
+        5 => "stop".to_owned(),
         6 => "start".to_owned(),
         7 => "rm -f".to_owned(),
-        _ => "restart -t 0".to_owned(),
+        _ => "restart".to_owned(),
     };
     format!("docker {verb} @{container}")
 }
@@ -230,7 +229,7 @@ fn commands_names_and_connections_work_as_on_a_bridge() -> Result {
                 weft.refresh(container)?;
                 // After a live restore, Docker has lost a container's links until it restarts. weft keeps them.
                 if linked.contains(&container) && bridge.running.contains_key(&container) {
-                    let command = format!("docker restart -t 0 @{container}");
+                    let command = format!("docker restart @{container}");
                     bridge.run(container, &command)??;
                     weft.run(container, &command)??;
                     history.push(command);
@@ -249,6 +248,8 @@ fn commands_names_and_connections_work_as_on_a_bridge() -> Result {
         let results = [bridge.run(container, &command)?, weft.run(container, &command)?];
         history.push(command);
         ensure!(results[0].is_ok() == results[1].is_ok(), "{results:?}, after {history:#?}");
+        let running = [&bridge, &weft].map(|side| Vec::from_iter(side.running.keys()));
+        ensure!(running[0] == running[1], "running containers: {running:?}, after {history:#?}");
         // With earlier versions of Docker, a driver that is starved of CPU time leaves the second address.
         if is_start && version == Docker::Sid {
             let sides =

@@ -26,7 +26,7 @@ fn a_released_address_is_held_for_its_container() -> Result {
         host.create_network("app", "10.46.0.0/24", &[])?;
     }
     one.run("proxy", &["--network", "app"])?;
-    let flags = ["--network", "app", "--restart", "always", "--stop-timeout", "0"];
+    let flags = ["--network", "app", "--restart", "always"];
     for name in BACKENDS {
         two.run(name, &flags)?;
     }
@@ -34,7 +34,7 @@ fn a_released_address_is_held_for_its_container() -> Result {
     let is_unused = |address: IpAddr| first.values().all(|known| *known != address);
 
     two.sh("docker stop shop")?;
-    two.run("newcomer", &["--network", "app", "--stop-timeout", "0"])?;
+    two.run("newcomer", &["--network", "app"])?;
     ensure!(is_unused(two.address("newcomer", "app")?), "a newcomer has taken a held address");
     // A container that Compose recreates has only its name in common with the old one.
     two.sh("docker stop blog; docker rm -f wiki")?;
@@ -63,7 +63,7 @@ fn a_held_address_is_used_when_no_other_is_left() -> Result {
         let name = format!("job{number}");
         host.run(&name, &["--network", "small"])?;
         host.wait_answer(&name, format!("{name}.weave.local"), 80, &name)?;
-        host.docker(&["stop", "-t", "0", &name])?;
+        host.docker(&["stop", &name])?;
     }
     Ok(())
 }

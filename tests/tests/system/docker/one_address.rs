@@ -102,7 +102,7 @@ fn a_container_in_three_networks_has_the_same_default_network_at_every_start() -
     let running = list_network_state(&host, "web")?;
     ensure!(running.iter().any(|it| it.starts_with("default via 10.46.0.1 ")), "{running:?}");
     for _ in 0..starts {
-        host.sh("docker restart -t 0 web")?;
+        host.sh("docker restart web")?;
         wait_until("only the gateway of the first network", WAIT_TIMEOUT, || {
             let mut own = list_network_state(&host, "web")?;
             own.retain(|line| line.contains("proto 117"));
