@@ -79,6 +79,18 @@ fn a_majority_that_is_cut_off_uses_no_block_that_a_recovery_could_grant_again() 
     fleet.cluster.assert_reachable(&pods).map(drop)
 }
 
+/// One survivor becomes the only voter. The other one knows the voters only from gossip.
+#[test]
+fn both_survivors_have_a_quorum_after_a_recovery_without_the_nodes_that_are_off() -> Result {
+    let mut fleet = Fleet::start(Cluster::builder().nodes(5))?;
+    for number in 3..=5 {
+        fleet.power_off(number)?;
+        fleet.mark_unreachable(number)?;
+    }
+    fleet.wait_noticed()?;
+    fleet.wait_healthy().map(drop)
+}
+
 #[test]
 fn a_majority_that_returns_supersedes_the_recovery_of_a_node_that_is_off() -> Result {
     let mut fleet = Fleet::start(Cluster::builder().range(POD_RANGE))?;

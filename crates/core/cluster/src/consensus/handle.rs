@@ -363,16 +363,16 @@ impl Core {
         let claims = view
             .members
             .iter()
-            .filter_map(|(node, m)| m.record.raft_id.map(|seat| (*node, seat)))
-            .map(|(node, seat)| {
+            .filter_map(|(node, m)| Some((*node, m.record.raft_id?, m.record.ledger_index)))
+            .map(|(node, seat, position)| {
                 let dead_for =
                     (!alive(node)).then(|| self.down_for(&view, node).unwrap_or_default());
-                SeatClaim { node, seat, dead_for }
+                SeatClaim { node, seat, position, dead_for }
             })
             .collect();
         let members = ledger.members().map(|(node, _)| node);
         let members = members.filter(|node| !view.is_external(*node)).collect();
-        plausible_claims(claims, &members)
+        plausible_claims(claims, &members, ledger.head().index)
             .into_iter()
             .map(|claim| VoterStatus {
                 seat: claim.seat.short(),

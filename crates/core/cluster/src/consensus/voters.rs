@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_proto::id::{NodeId, RaftId};
 
-use super::types::seat_of_node;
+use super::types::{seat_of_node, skips_positions};
 
 /// A seat (a voter or learner slot) of the current Raft membership, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,6 +111,8 @@ pub(crate) struct SeatClaim {
     pub node: NodeId,
     /// The advertised seat.
     pub seat: RaftId,
+    /// The ledger position that the node advertises.
+    pub position: u64,
     /// How long the node has been dead, or `None` if it is alive.
     pub dead_for: Option<Duration>,
 }
@@ -131,18 +133,21 @@ fn is_lost(seat: &SeatView, timeouts: LossTimeouts) -> bool {
 }
 
 /// Filters the Raft seats that peers advertise, so that a node outside the Raft membership can
-/// estimate who the voters are. A dead node may have lost its seat since it advertised it, so the
-/// claims of dead nodes that are no longer `members` are dropped. If more claims remain than the
-/// desired number of voters, those of the longest-dead nodes are dropped too. `members` is empty
-/// while the ledger is unknown.
+/// estimate who the voters are. A dead node may have lost its seat since it advertised it. So its
+/// claim is dropped if it is no longer among the `members`, or if the ledger at `head` has had a
+/// quorum recovery since. If more claims remain than the desired number of voters, those of the
+/// longest-dead nodes are dropped too. `members` is empty while the ledger is unknown.
 pub(crate) fn plausible_claims(
     mut claims: Vec<SeatClaim>,
     members: &BTreeSet<NodeId>,
+    head: u64,
 ) -> Vec<SeatClaim> {
     if members.is_empty() {
         return claims;
     }
-    claims.retain(|claim| claim.dead_for.is_none() || members.contains(&claim.node));
+    let has_lost_seat =
+        |claim: &SeatClaim| !members.contains(&claim.node) || skips_positions(claim.position, head);
+    claims.retain(|claim| claim.dead_for.is_none() || !has_lost_seat(claim));
     claims.sort_by_key(|claim| (claim.dead_for, claim.node));
     while claims.len() > desired_voters(members.len())
         && claims.last().is_some_and(|claim| claim.dead_for.is_some())

@@ -362,7 +362,8 @@ fn every_change_can_commit_and_changes_converge() {
 }
 
 fn claims(alive: &[u8], dead: &[(u8, u64)]) -> Vec<SeatClaim> {
-    let claim = |n: u8, dead_for| SeatClaim { node: node(n), seat: seat(n).0, dead_for };
+    let claim =
+        |n: u8, dead_for| SeatClaim { node: node(n), seat: seat(n).0, position: 0, dead_for };
     let alive = alive.iter().map(|n| claim(*n, None));
     let dead = dead.iter().map(|(n, s)| claim(*n, Some(Duration::from_secs(*s))));
     dead.chain(alive).collect()
@@ -375,15 +376,25 @@ fn nodes(all: impl IntoIterator<Item = u8>) -> BTreeSet<NodeId> {
 #[test]
 fn stale_claims_of_dead_nodes_are_dropped() {
     // After an eviction, one of three voters remains.
-    assert_eq!(plausible_claims(claims(&[1], &[(3, 20)]), &nodes([1, 2])), claims(&[1], &[]));
+    assert_eq!(plausible_claims(claims(&[1], &[(3, 20)]), &nodes([1, 2]), 0), claims(&[1], &[]));
     // A node was replaced while it was dead, by nodes that have died since.
     let found =
-        plausible_claims(claims(&[1, 2], &[(3, 10), (9, 900), (4, 12), (5, 5)]), &nodes(1..=9));
+        plausible_claims(claims(&[1, 2], &[(3, 10), (9, 900), (4, 12), (5, 5)]), &nodes(1..=9), 0);
     assert_eq!(found.len(), 5);
     assert!(!found.iter().any(|claim| claim.node == node(9)), "{found:?}");
     // These dead nodes are still voters, and count as missing.
-    assert_eq!(plausible_claims(claims(&[1], &[(2, 70), (3, 90)]), &nodes(1..=4)).len(), 3);
+    assert_eq!(plausible_claims(claims(&[1], &[(2, 70), (3, 90)]), &nodes(1..=4), 0).len(), 3);
     // Claims of live nodes are always kept, and so are all claims while the ledger is unknown.
-    assert_eq!(plausible_claims(claims(&[1, 2, 3], &[]), &nodes([1])).len(), 3);
-    assert_eq!(plausible_claims(claims(&[1], &[(2, 5)]), &nodes([])).len(), 2);
+    assert_eq!(plausible_claims(claims(&[1, 2, 3], &[]), &nodes([1]), 0).len(), 3);
+    assert_eq!(plausible_claims(claims(&[1], &[(2, 5)]), &nodes([]), 0).len(), 2);
+}
+
+#[test]
+fn claims_of_dead_nodes_from_before_a_recovery_are_dropped() {
+    let head = 2 * crate::consensus::RECOVERY_JUMP;
+    let mut advertised = claims(&[1], &[(2, 5), (3, 5)]);
+    assert_eq!(plausible_claims(advertised.clone(), &nodes(1..=5), head), claims(&[1], &[]));
+    // These nodes have died after the recovery.
+    advertised.iter_mut().for_each(|claim| claim.position = head - 10);
+    assert_eq!(plausible_claims(advertised, &nodes(1..=5), head).len(), 3);
 }
