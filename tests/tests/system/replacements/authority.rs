@@ -104,6 +104,14 @@ fn the_original_keeps_its_ledger_beside_a_restored_copy() -> Result {
 }
 
 #[test]
+fn the_survivor_of_two_nodes_keeps_its_ledger_beside_a_restored_copy() -> Result {
+    let mut fleet = Fleet::start(Cluster::builder().nodes(2))?;
+    let voter = fleet.cluster.wait_leader(&[1, 2])?;
+    fleet.run_restored_copy(voter)?;
+    fleet.wait_healthy().map(drop)
+}
+
+#[test]
 fn a_node_of_a_restored_copy_does_not_take_the_name_of_a_member_that_is_off() -> Result {
     const COPY: usize = 5;
     let mut fleet = Fleet::start(Cluster::builder().nodes(COPY))?;

@@ -89,6 +89,20 @@ impl Fleet {
         Ok(())
     }
 
+    /// Adds a running machine to the contacts in a copy's cluster record, if they list none. The contacts
+    /// are the voters, so a copy on the machine of the only voter would never meet the original.
+    fn ensure_running_contact(&self, copy: &ApiServer) -> Result {
+        let address = |number: &usize| self.cluster.node(*number).plan.address.to_string();
+        let running: Vec<String> = self.pods.keys().map(address).collect();
+        copy.edit("configmaps", "kube-system", "weft", |record| {
+            let contacts = record["data"]["contacts"].as_str().unwrap_or_default();
+            if !contacts.split(' ').any(|contact| running.iter().any(|it| it == contact)) {
+                record["data"]["contacts"] = format!("{contacts} {}", running[0]).into();
+            }
+        })
+        .map(drop)
+    }
+
     /// Uses a machine for a restore drill: it runs a copy of the cluster from an etcd backup, starts a
     /// pod there, and then meets the original. Afterward, the machine is installed again as a node.
     pub(super) fn run_restored_copy(&mut self, number: usize) -> Result {
@@ -98,6 +112,7 @@ impl Fleet {
         let (api, kubeconfig) = start_other_api_server(&self.cluster)?;
         api.restore(backup);
         self.delete_other_nodes(&api, &[])?;
+        self.ensure_running_contact(&api)?;
         let copy = self.cluster.node_mut(number);
         api.put(&objects::node(&copy.plan.name, copy.plan.address))?;
         api.put(&objects::endpoints(api.address()))?;
