@@ -24,7 +24,7 @@ use crate::{Cluster, Node, binaries, manifest, wait_until};
 /// port 80, and echoes on TCP port 7.
 ///
 /// It exits on SIGTERM, so do not stop it with a timeout of zero. Docker 26 then sends SIGKILL to the dead
-/// process, and can handle the exit twice. The second time, the container may have started again.
+/// process, and can handle the exit twice. If the container has restarted by then, Docker stops it again.
 pub const IMAGE: &str = "localhost/box:1";
 /// Name of Docker's daemon, for [`Host::stop_daemon`] and [`Host::log`].
 pub const DOCKERD: &str = "dockerd";

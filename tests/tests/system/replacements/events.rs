@@ -89,8 +89,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Adds a running machine to the contacts in a copy's cluster record, if they list none. The contacts
-    /// are the voters, so a copy on the machine of the only voter would never meet the original.
+    /// Adds the address of a running node to the copy's contacts, unless they already include one. The
+    /// contacts are the voters, so a copy on the machine of the only voter would never meet the original.
     fn ensure_running_contact(&self, copy: &ApiServer) -> Result {
         let address = |number: &usize| self.cluster.node(*number).plan.address.to_string();
         let running: Vec<String> = self.pods.keys().map(address).collect();

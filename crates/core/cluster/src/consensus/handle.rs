@@ -25,7 +25,7 @@ use super::recover::{RecoverError, Recovered, RecoveryInputs};
 use super::replica::Replica;
 use super::service::ConsensusService;
 use super::store::WriteTimes;
-use super::voters::{NodeLifetime, SeatClaim, plausible_claims};
+use super::voters::{NodeLifetime, SeatClaim, advertised_position, plausible_claims};
 use super::wait_reasons::WaitReason;
 use super::{bootstrapper, comparison, driver, sync};
 use weft_host::{lock, machine};
@@ -363,7 +363,9 @@ impl Core {
         let claims = view
             .members
             .iter()
-            .filter_map(|(node, m)| Some((*node, m.record.raft_id?, m.record.ledger_index)))
+            .filter_map(|(node, m)| {
+                Some((*node, m.record.raft_id?, advertised_position(&m.record)))
+            })
             .map(|(node, seat, position)| {
                 let dead_for =
                     (!alive(node)).then(|| self.down_for(&view, node).unwrap_or_default());

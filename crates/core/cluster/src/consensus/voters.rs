@@ -16,8 +16,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_proto::id::{NodeId, RaftId};
+use weft_proto::wire::v1::NodeRecord;
 
-use super::types::{seat_of_node, skips_positions};
+use super::types::{RECOVERY_JUMP, seat_of_node};
 
 /// A seat (a voter or learner slot) of the current Raft membership, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,10 +112,17 @@ pub(crate) struct SeatClaim {
     pub node: NodeId,
     /// The advertised seat.
     pub seat: RaftId,
-    /// The ledger position that the node advertises.
-    pub position: u64,
+    /// See [`advertised_position`].
+    pub position: Option<u64>,
     /// How long the node has been dead, or `None` if it is alive.
     pub dead_for: Option<Duration>,
+}
+
+/// Returns a node's ledger position, to within [`RECOVERY_JUMP`], if its record tells. A node in standby
+/// advertises 0. Before version 0.5, a node does not advertise the new position after a recovery.
+pub(crate) fn advertised_position(record: &NodeRecord) -> Option<u64> {
+    let version = record.software_version().split('.').map_while(|part| part.parse::<u32>().ok());
+    (record.ledger_index != 0 && version.ge([0, 5])).then_some(record.ledger_index)
 }
 
 /// Returns the number of voters for this many members, which is also the number of initial voters
@@ -133,10 +141,11 @@ fn is_lost(seat: &SeatView, timeouts: LossTimeouts) -> bool {
 }
 
 /// Filters the Raft seats that peers advertise, so that a node outside the Raft membership can
-/// estimate who the voters are. A dead node may have lost its seat since it advertised it. So its
-/// claim is dropped if it is no longer among the `members`, or if the ledger at `head` has had a
-/// quorum recovery since. If more claims remain than the desired number of voters, those of the
-/// longest-dead nodes are dropped too. `members` is empty while the ledger is unknown.
+/// estimate who the voters are. A dead node may have lost its seat since it advertised it. So a
+/// dead node's claim is dropped if the node is no longer a member, or if its position predates the
+/// last quorum recovery. If more claims remain than the desired number of voters, those of the
+/// longest-dead nodes are dropped too. `head` is this node's position. `members` is empty while the
+/// ledger is unknown.
 pub(crate) fn plausible_claims(
     mut claims: Vec<SeatClaim>,
     members: &BTreeSet<NodeId>,
@@ -145,8 +154,10 @@ pub(crate) fn plausible_claims(
     if members.is_empty() {
         return claims;
     }
-    let has_lost_seat =
-        |claim: &SeatClaim| !members.contains(&claim.node) || skips_positions(claim.position, head);
+    let predates_recovery = |position| head.saturating_sub(position) >= RECOVERY_JUMP;
+    let has_lost_seat = |claim: &SeatClaim| {
+        !members.contains(&claim.node) || claim.position.is_some_and(predates_recovery)
+    };
     claims.retain(|claim| claim.dead_for.is_none() || !has_lost_seat(claim));
     claims.sort_by_key(|claim| (claim.dead_for, claim.node));
     while claims.len() > desired_voters(members.len())

@@ -363,7 +363,7 @@ fn every_change_can_commit_and_changes_converge() {
 
 fn claims(alive: &[u8], dead: &[(u8, u64)]) -> Vec<SeatClaim> {
     let claim =
-        |n: u8, dead_for| SeatClaim { node: node(n), seat: seat(n).0, position: 0, dead_for };
+        |n: u8, dead_for| SeatClaim { node: node(n), seat: seat(n).0, position: None, dead_for };
     let alive = alive.iter().map(|n| claim(*n, None));
     let dead = dead.iter().map(|(n, s)| claim(*n, Some(Duration::from_secs(*s))));
     dead.chain(alive).collect()
@@ -390,11 +390,22 @@ fn stale_claims_of_dead_nodes_are_dropped() {
 }
 
 #[test]
-fn claims_of_dead_nodes_from_before_a_recovery_are_dropped() {
-    let head = 2 * crate::consensus::RECOVERY_JUMP;
-    let mut advertised = claims(&[1], &[(2, 5), (3, 5)]);
-    assert_eq!(plausible_claims(advertised.clone(), &nodes(1..=5), head), claims(&[1], &[]));
-    // These nodes have died after the recovery.
-    advertised.iter_mut().for_each(|claim| claim.position = head - 10);
-    assert_eq!(plausible_claims(advertised, &nodes(1..=5), head).len(), 3);
+fn a_dead_nodes_claim_is_dropped_only_if_it_is_known_to_predate_a_recovery() {
+    let head = 2 * RECOVERY_JUMP + 7;
+    let count_voters = |software: &str, ledger_index| {
+        let software = software.to_owned();
+        let record = NodeRecord { software, ledger_index, ..NodeRecord::default() };
+        let mut all = claims(&[1], &[(2, 5), (3, 5)]);
+        for claim in &mut all {
+            claim.position = advertised_position(&record);
+        }
+        plausible_claims(all, &nodes(1..=5), head).len()
+    };
+    for software in ["0.5.0+networks.canary", "0.10.1", "1.0.0-rc.1"] {
+        assert_eq!(count_voters(software, 7), 1, "{software}");
+    }
+    // These may be current voters: idle ones, those in standby, and those with an earlier version.
+    assert_eq!(count_voters("0.5.0", head - RECOVERY_JUMP + 1), 3);
+    assert_eq!(count_voters("0.5.0", 0), 3);
+    assert_eq!(count_voters("0.4.0+networks.canary", 7), 3);
 }
