@@ -28,8 +28,16 @@ fn pods_get_every_address_including_those_of_the_canaries() -> Result {
     let cluster =
         Cluster::builder().nodes(2).range("10.32.0.0/28").env("LEASE_COOLDOWN", "1s").start()?;
     let pods = cluster.add_pods_on(&[1, 2])?;
-    let mut borrowed = wait_verified(cluster.node(1), 12)?.addresses;
-    borrowed.extend(wait_verified(cluster.node(2), 12)?.addresses);
+    let mut borrowed = Vec::new();
+    for node in cluster.nodes() {
+        // The status shows the address of the last round, which a pod may have taken since.
+        let mut addresses = Vec::new();
+        wait_until("a round from a free address", CONDITION_TIMEOUT, || {
+            addresses = wait_verified(node, 12)?.addresses;
+            Ok(pods.iter().all(|pod| !addresses.contains(&pod.address())))
+        })?;
+        borrowed.extend(addresses);
+    }
     let more = cluster.add_pods_on(&[1; 10])?;
     for address in borrowed {
         ensure!(more.iter().any(|pod| pod.address() == address), "no pod has {address}");
