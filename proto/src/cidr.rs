@@ -3,8 +3,9 @@
 use std::str::FromStr;
 
 use ipnet::{AddrParseError, IpNet};
+use serde::de::{Deserialize, Deserializer, Error};
 
-/// A CIDR whose [`FromStr`] is [`parse_cidr`], for parsers that are generic over that trait.
+/// A CIDR whose [`FromStr`] and [`Deserialize`] use [`parse_cidr`], for generic parsers.
 #[derive(Debug, Clone, Copy)]
 pub struct Cidr(pub IpNet);
 
@@ -14,6 +15,26 @@ impl FromStr for Cidr {
     fn from_str(text: &str) -> Result<Self, AddrParseError> {
         parse_cidr(text).map(Self)
     }
+}
+
+impl<'de> Deserialize<'de> for Cidr {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+    }
+}
+
+/// Deserializes a list of CIDRs with [`parse_cidr`].
+pub(crate) fn deserialize_list<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<IpNet>, D::Error> {
+    Ok(Vec::deserialize(deserializer)?.into_iter().map(|Cidr(net)| net).collect())
+}
+
+/// Deserializes an optional CIDR with [`parse_cidr`].
+pub(crate) fn deserialize_option<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<IpNet>, D::Error> {
+    Ok(Option::deserialize(deserializer)?.map(|Cidr(net)| net))
 }
 
 /// Parses a CIDR. An IPv4 octet may have leading zeros and is always decimal, as in Kubernetes,

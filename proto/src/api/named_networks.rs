@@ -55,7 +55,7 @@ pub fn check_dns_name(name: &str) -> Result<(), String> {
 pub struct JoinNetwork {
     /// At most one subnet per family. If this is empty, the network must exist, unless
     /// `choose_subnet` is set.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::cidr::deserialize_list")]
     pub subnets: Vec<IpNet>,
     /// Which traffic may enter and leave the network.
     pub isolation: Isolation,
@@ -102,6 +102,7 @@ pub struct NetworkRequest {
     pub addresses: Vec<IpAddr>,
     /// The part of the subnet from which the agent chooses an address, as with Docker's `--ip-range`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::cidr::deserialize_option")]
     pub range: Option<IpNet>,
     /// Addresses that the agent must not choose.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -119,4 +120,34 @@ pub struct NetworkRequest {
     /// the container's own name, which commands show.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn requested_subnets_may_have_leading_zeros() {
+        let subnets = |subnets: Value| {
+            let body = json!({"subnets": subnets, "isolation": "isolated"});
+            from_value(body).map(|request: JoinNetwork| json!(request.subnets))
+        };
+        let accepted = subnets(json!(["010.047.0.0/24", "fd00::/64"])).unwrap();
+        assert_eq!(accepted, json!(["10.47.0.0/24", "fd00::/64"]));
+        assert!(subnets(json!(["010.256.0.0/24"])).is_err());
+        let without_subnets: JoinNetwork = from_value(json!({"isolation": "isolated"})).unwrap();
+        assert!(without_subnets.subnets.is_empty());
+    }
+
+    #[test]
+    fn a_requested_range_may_have_leading_zeros() {
+        let range = |body: Value| from_value(body).map(|request: NetworkRequest| request.range);
+        let accepted = range(json!({"name": "shop", "range": "010.047.0.0/25"})).unwrap();
+        assert_eq!(accepted, Some("10.47.0.0/25".parse().unwrap()));
+        assert!(range(json!({"name": "shop", "range": "010.047.0.0"})).is_err());
+        assert_eq!(range(json!({"name": "shop", "range": null})).unwrap(), None);
+        assert_eq!(range(json!({"name": "shop"})).unwrap(), None);
+    }
 }
