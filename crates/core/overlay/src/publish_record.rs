@@ -44,12 +44,14 @@ impl RecordFields {
     }
 
     /// Returns true if peers need the change since the `published` gossip record to reach this node
-    /// or to request addresses from it.
-    fn is_urgent(&self, published: Option<&Self>) -> bool {
+    /// or to request addresses from it. If the node has a Raft seat, they also need its position
+    /// after a recovery: without it, they would not count the node as a voter once it is dead.
+    fn is_urgent(&self, published: Option<&Self>, has_seat: bool) -> bool {
         let empty = |fields: &Self| (fields.free4 == 0, fields.free6 == 0);
         published.is_none_or(|published| {
             (&published.overlay, published.mtu) != (&self.overlay, self.mtu)
                 || empty(published) != empty(self)
+                || (has_seat && published.generation != self.generation)
         })
     }
 
@@ -67,9 +69,8 @@ fn publish_interval(members: usize) -> Duration {
     Duration::from_millis(20).saturating_mul(all).max(RECORD_BATCH_DELAY)
 }
 
-/// Keeps this node's gossip record up to date. Changes that peers need to reach this node or to
-/// request addresses are published at once; the rest are rate-limited. Returns when the IPAM
-/// service stops.
+/// Keeps this node's gossip record up to date. Urgent changes are published at once; the rest are
+/// rate-limited. Returns when the IPAM service stops.
 pub async fn run(
     ipam: Arc<IpamService>,
     consensus: ConsensusHandle,
@@ -86,9 +87,14 @@ pub async fn run(
         let own = ipam.addresses(&http_key(names::EXPOSE_ID));
         let ledger_index = consensus.ledger().head().index;
         let current = RecordFields::new(&ipam.stats(), own, mtu(), ledger_index);
-        let is_due = published_at.elapsed() >= publish_interval(net.view().members.len());
-        if current.is_urgent(published.as_ref()) || (is_due && published.as_ref() != Some(&current))
-        {
+        let (members, has_seat) = {
+            let view = net.view();
+            let me = view.members.get(&net.me());
+            (view.members.len(), me.is_some_and(|me| me.record.raft_id.is_some()))
+        };
+        let is_due = published_at.elapsed() >= publish_interval(members);
+        let has_changed = published.as_ref() != Some(&current);
+        if current.is_urgent(published.as_ref(), has_seat) || (is_due && has_changed) {
             published_at = Instant::now();
             let fields = current.clone();
             net.update_record(Box::new(move |record| fields.write(ledger_index, record)));
@@ -110,11 +116,11 @@ mod tests {
     #[test]
     fn changes_that_peers_depend_on_are_urgent() {
         let published = RecordFields { free4: 5, leases: 3, mtu: 1450, ..RecordFields::default() };
-        assert!(published.is_urgent(None));
+        assert!(published.is_urgent(None, false));
         let urgent = |change: fn(&mut RecordFields)| {
             let mut fields = published.clone();
             change(&mut fields);
-            fields.is_urgent(Some(&published))
+            fields.is_urgent(Some(&published), false)
         };
         assert!(!urgent(|fields| (fields.free4, fields.leases) = (4, 4)));
         assert!(urgent(|fields| fields.free4 = 0));
@@ -122,5 +128,15 @@ mod tests {
         assert!(urgent(|fields| fields.mtu = 1400));
         assert!(urgent(|fields| fields.overlay = vec![IpAddr::from([10, 32, 0, 1])]));
         assert_eq!([1, 100, 5000].map(publish_interval), [2, 2, 100].map(Duration::from_secs));
+    }
+
+    #[test]
+    fn the_position_after_a_recovery_is_urgent_only_with_a_seat() {
+        let published = RecordFields::default();
+        let recovered = RecordFields { generation: 1, ..published.clone() };
+        assert!(recovered.is_urgent(Some(&published), true));
+        // Otherwise all nodes of a large cluster would publish at the same time.
+        assert!(!recovered.is_urgent(Some(&published), false));
+        assert!(!recovered.is_urgent(Some(&recovered), true));
     }
 }
