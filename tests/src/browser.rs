@@ -24,6 +24,28 @@ const LAUNCH_COMMAND: &str = r#"exec chromium-headless-shell --remote-debugging-
     3<&0 4>&1 </dev/null >"$HOME/log" 2>&1"#;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Scrolls to an element and returns its middle. Until `aim.listeners` is aborted, mouse events on
+/// other elements are discarded. `aim.clicked` tells whether the element has received a click.
+const AIM_JS: &str = "(selector, text) => {
+    const element = [...document.querySelectorAll(selector)].find(e => e.innerText.includes(text));
+    element.scrollIntoView({ block: 'nearest', inline: 'nearest' });
+    window.aim = { clicked: false, listeners: new AbortController() };
+    const filter = (event) => {
+        if (!element.contains(event.target)) {
+            event.preventDefault();
+            event.stopImmediatePropagation();
+        } else if (event.type === 'click') {
+            aim.clicked = true;
+            aim.listeners.abort();
+        }
+    };
+    for (const type of ['mousedown', 'click']) {
+        addEventListener(type, filter, { capture: true, signal: aim.listeners.signal });
+    }
+    const box = element.getBoundingClientRect();
+    return [box.x + box.width / 2, box.y + box.height / 2];
+}";
+
 /// A browser with one tab. The process is killed on drop.
 pub struct Browser {
     process: Child,
@@ -143,22 +165,21 @@ impl Browser {
             }
             // Reading the text forces a layout, which takes CPU time from the agents.
             std::thread::sleep(Duration::from_millis(50));
-            bail!("page text: {:?}", self.texts("body")?)
+            bail!("text of {}: {:?}", self.eval("location.href")?, self.texts("body")?)
         })
     }
 
-    /// Clicks the first matching element that contains `text`.
+    /// Clicks the first matching element that contains `text`, exactly once. An update can move the
+    /// element before the mouse button is released, for example when the header wraps. The page
+    /// does not receive such a click, and the element's position is measured again.
     pub fn click(&mut self, selector: &str, text: &str) -> Result {
         self.wait_text(selector, &[text])?;
-        let middle = self.eval(&format!(
-            "{{ const e = [...document.querySelectorAll({})].find(e => e.innerText.includes({}));
-                e.scrollIntoView({{ block: 'nearest', inline: 'nearest' }});
-                const box = e.getBoundingClientRect();
-                [box.x + box.width / 2, box.y + box.height / 2] }}",
-            json!(selector),
-            json!(text)
-        ))?;
-        self.click_at(serde_json::from_value(middle)?)
+        wait_until(&format!("a click on {text:?} in `{selector}`"), WAIT_TIMEOUT, || {
+            let middle = self.eval(&format!("({AIM_JS})({}, {})", json!(selector), json!(text)))?;
+            self.click_at(serde_json::from_value(middle)?)?;
+            Ok(self.eval("aim.listeners.abort(), aim.clicked")? == true)
+        })
+        .map(drop)
     }
 
     /// Clicks at the given window coordinates.

@@ -179,6 +179,21 @@ fn the_first_view_of_a_monitored_cluster_shows_the_applications_and_the_denial()
     page.wait_text(".card", &["kube-prometheus-stack-kube-state-metrics"]).map(drop)
 }
 
+/// Tests the harness, on which all other clicks depend.
+#[test]
+fn a_click_reaches_only_its_element_while_the_page_moves() -> Result {
+    let (mut page, _cluster) = open_map(Some(sample_workloads::shop()))?;
+    page.wait_text(".totals", &["12 flows"])?;
+    page.eval(
+        "window.clicks = [];
+        addEventListener('click', ({ target }) => clicks.push(target.id));
+        addEventListener('mousedown', () => document.body.style.paddingTop = '3rem')",
+    )?;
+    page.click("#pause", "Pause")?;
+    assert_eq!(page.eval("clicks")?, json!(["pause"]));
+    Ok(())
+}
+
 #[test]
 fn hidden_cards_are_kept_in_the_url_and_their_problems_are_named() -> Result {
     let (mut page, _cluster) = open_map(Some(sample_workloads::shop()))?;
