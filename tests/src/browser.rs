@@ -170,8 +170,8 @@ impl Browser {
     }
 
     /// Clicks the first matching element that contains `text`, exactly once. An update can move the
-    /// element before the mouse button is released, for example when the header wraps. The page
-    /// does not receive such a click, and the element's position is measured again.
+    /// element before the mouse button is released, for example when the header wraps. A click that
+    /// misses is discarded before the web UI handles it, and is repeated at the new position.
     pub fn click(&mut self, selector: &str, text: &str) -> Result {
         self.wait_text(selector, &[text])?;
         wait_until(&format!("a click on {text:?} in `{selector}`"), WAIT_TIMEOUT, || {
