@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use nix::sys::socket::{setsockopt, sockopt};
@@ -70,9 +71,14 @@ pub(super) fn wait_bulk_bypass(
     let mut result = Ok(0);
     wait_until(&format!("{what} to bypass the device of the {role:?}"), WAIT_TIMEOUT, || {
         let before = vxlan_bytes(node, role)?;
+        let start = Instant::now();
         result = transfer();
+        let elapsed = start.elapsed();
         let Ok(bytes) = result else { return Ok(true) };
         let slow_bytes = vxlan_bytes(node, role)? - before;
+        println!(
+            "{what}: {slow_bytes} of {bytes} bytes on the {role:?}'s device, in {elapsed:.1?}"
+        );
         ensure!(4 * slow_bytes < bytes, "{slow_bytes} of {bytes} bytes");
         Ok(true)
     })?;
@@ -88,6 +94,18 @@ pub(super) fn send_stream(from: &Pod, to: &Pod, address: IpAddr) -> Result<usize
 /// Sends batches of datagrams with `UDP_SEGMENT`, as QUIC does, and verifies each datagram. Datagrams may
 /// overtake only those that take the receiver's slow path, which ends in the veth's backlog queue.
 pub(super) fn send_batches(from: &Pod, to: &Pod, address: IpAddr) -> Result<usize> {
+    send_batches_in_parts(from, to, address, &[DATAGRAMS_PER_BATCH])
+}
+
+/// Like [`send_batches`], but sends the first datagram of each batch separately. Every 50 ms, one packet
+/// takes the VXLAN device to renew the bypass. That packet is then rarely a GSO packet, so the share of the
+/// bytes on the device stays small, however long the host takes for a round trip.
+pub(super) fn send_split_batches(from: &Pod, to: &Pod, address: IpAddr) -> Result<usize> {
+    send_batches_in_parts(from, to, address, &[1, DATAGRAMS_PER_BATCH - 1])
+}
+
+/// `parts` has the number of datagrams for each `send` of a batch.
+fn send_batches_in_parts(from: &Pod, to: &Pod, address: IpAddr, parts: &[usize]) -> Result<usize> {
     const BATCHES: usize = 200;
     let any = if address.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
     let client = from.netns().run(|| UdpSocket::bind(any))??;
@@ -101,7 +119,10 @@ pub(super) fn send_batches(from: &Pod, to: &Pod, address: IpAddr) -> Result<usiz
     for number in 0..BATCHES {
         let length = DATAGRAM_LEN * DATAGRAMS_PER_BATCH;
         let batch = Vec::from_iter((number..number + length).map(|at| (at % 251) as u8));
-        client.send(&batch)?;
+        let mut sent = 0;
+        for datagrams in parts {
+            sent += client.send(&batch[sent..][..datagrams * DATAGRAM_LEN])?;
+        }
         let mut outstanding = Vec::from_iter(batch.chunks(DATAGRAM_LEN));
         let (mut sender, mut is_reordered) = (None, false);
         while !outstanding.is_empty() {

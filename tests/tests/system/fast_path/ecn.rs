@@ -8,8 +8,8 @@ use weft_proto::names::VXLAN_PORT;
 use weft_tests::{Cluster, Pod, Result, WAIT_TIMEOUT, nft_counter, wait_until};
 
 use super::bulk::{
-    NO_TUNNEL_SEGMENTATION, Role, addresses, can_decapsulate_gso, send_batches, send_stream,
-    set_offloads, start, wait_bulk_bypass,
+    NO_TUNNEL_SEGMENTATION, Role, addresses, can_decapsulate_gso, send_batches, send_split_batches,
+    send_stream, set_offloads, start, wait_bulk_bypass,
 };
 
 const MIN_MARKED_BYTES: u64 = 1 << 20;
@@ -109,7 +109,7 @@ pub(super) fn check_ecn(
             wait_bulk_bypass(sender, Role::Sender, &what, || {
                 send_stream(&pods[0], &pods[1], address)
             })?;
-            let batches = || send_batches(&pods[0], &pods[1], address);
+            let batches = || send_split_batches(&pods[0], &pods[1], address);
             wait_bulk_bypass(sender, Role::Sender, &what, batches)?;
             if is_segmented || can_decapsulate_gso() {
                 wait_bulk_bypass(receiver, Role::Receiver, &what, batches)?;
