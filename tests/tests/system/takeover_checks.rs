@@ -294,6 +294,31 @@ fn too_few_nodes_to_bootstrap_the_cluster_are_rejected() -> Result<()> {
 }
 
 #[test]
+fn the_command_waits_for_a_node_that_has_not_joined_the_existing_cluster() -> Result<()> {
+    let (cluster, _old) = start_waiting_cluster(Cluster::builder(), 3)?;
+    let n3 = cluster.node(3);
+    takeover_succeeds(n3, &["n1", "n2"])?;
+    wait_stages(n3, &[Some(Stage::Over), Some(Stage::Over), Some(Stage::Before)])?;
+    // The first bit marks QUIC's long header, so only the connections after the restart fail.
+    set_firewall(n3, "udp dport 6783 @th,64,1 1 drop")?;
+    let mut command = n3.spec().command();
+    command.args(["takeover", "n3"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = n3.netns().run(|| command.spawn())??;
+    let lines = BufReader::new(child.stderr.take().context("no stderr")?).lines();
+    // The command eventually gives up, which ends its output.
+    let mut printed = lines.map_while(Result::ok).inspect(|line| println!("{line}"));
+    let has_waited = printed.any(|line| line.contains("n3: it has not joined the cluster yet"));
+    let reopened = set_firewall(n3, "accept");
+    printed.for_each(drop);
+    let output = child.wait_with_output()?;
+    reopened?;
+    let report = String::from_utf8_lossy(&output.stdout);
+    ensure!(has_waited && !report.contains("not verified yet"), "{report}");
+    ensure!(output.status.success(), "{}: {report}", output.status);
+    Ok(())
+}
+
+#[test]
 fn takeover_routes_need_the_token_and_the_cluster_key() -> Result<()> {
     let (cluster, old) = start_waiting_cluster(Cluster::builder().env("PASSWORD", ""), 2)?;
     let n1 = cluster.node(1);

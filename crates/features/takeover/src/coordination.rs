@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use weft_api::backend::MigrationBackend;
 use weft_cluster::consensus::BootstrapMode;
 use weft_cluster::leases::BackendError;
+use weft_controller::has_static_peers;
 use weft_dataplane::takeover::interface_mtus;
 use weft_host::machine;
 use weft_host::panics::contain_panic;
@@ -253,7 +254,15 @@ async fn own_progress(agent: &dyn MeshAgent, probe_paths: bool) -> NodeTakeover 
     let (status, config) = (agent.status(), agent.settings());
     let configured = configured_mode(config);
     let requested = load_request(&config.state_dir).filter(|_| configured == Takeover::Wait);
-    let bootstrapping = status.node.cluster.is_empty() && stage != Stage::Before;
+    // With an election in Kubernetes, the first node that migrates bootstraps the cluster alone.
+    let has_election =
+        agent.kube().is_some() && !config.kubernetes.is_external && !has_static_peers(config);
+    let bootstrapping = status.node.cluster.is_empty()
+        && match stage {
+            Stage::Before => false,
+            Stage::Over => !has_election,
+            Stage::None => true,
+        };
     // This condition appears once the node has all its blocks and serves the host ports.
     let complete =
         stage != Stage::Over || status.conditions.iter().any(|it| it.reason == Reason::OldNetwork);

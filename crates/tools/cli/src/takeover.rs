@@ -19,7 +19,7 @@ use weft_proto::settings::Takeover;
 use crate::client::{Client, ClientError, url_encode};
 use crate::out::Output;
 use crate::out::{Printer, print_stderr};
-use progress::{Progress, check_old_agents, evaluate_step, plan_order};
+use progress::{Progress, check_old_agents, evaluate_step, is_cluster_member, plan_order};
 use screen::{describe_step, table, takeover_command};
 
 /// Time for a node to complete a migration step. Its agent restarts during the step, and the local
@@ -109,8 +109,12 @@ pub(crate) fn run(
         await_old_agents(client, nodes.clone(), names)?;
     }
     let (mut done, mut deferred, mut failure) = (Vec::new(), Vec::new(), None);
+    let had_cluster = nodes.iter().any(is_cluster_member);
     for node in order {
-        match run_step(client, &node.name, desired, &mut print) {
+        // Once the cluster exists, a node that migrates does not have to wait for the next one.
+        let has_cluster = had_cluster || !done.is_empty();
+        let may_defer = desired == Takeover::Undo || !has_cluster;
+        match run_step(client, &node.name, desired, may_defer, &mut print) {
             Ok(None) => done.push(node.name.clone()),
             Ok(Some(before)) => deferred.push(before),
             Err(stop) => {
@@ -221,12 +225,13 @@ fn with_retries<T>(request: impl Fn() -> Result<T, ClientError>) -> Result<T, Cl
 }
 
 /// Requests a migration step (migrate, undo or finish) from a node and waits until it is complete.
-/// If the node can only be verified after the other nodes have followed, returns its state before
-/// the step.
+/// With `may_defer`, returns the node's state before the step if it can only be verified after the
+/// other nodes have followed.
 fn run_step(
     client: &Client,
     node: &str,
     desired: Takeover,
+    may_defer: bool,
     print: &mut impl FnMut(String) -> std::io::Result<()>,
 ) -> Result<Option<NodeTakeover>, StepFailure> {
     let failed = |error: ClientError| {
@@ -241,7 +246,7 @@ fn run_step(
     let before = with_retries(|| fetch_node(client, node)).map_err(failed)?;
     let request = json!(TakeoverRequest { node: node.to_owned(), desired }).to_string();
     with_retries(|| client.call(Route::RequestTakeover, &request)).map_err(failed)?;
-    let verified = await_step(client, &before, desired, true, &ticker)?;
+    let verified = await_step(client, &before, desired, may_defer, &ticker)?;
     drop(ticker);
     let note = if verified { "" } else { "; not verified yet" };
     let _ = print(format!(
@@ -268,8 +273,7 @@ fn await_step(
             Ok(Progress::Done) => return Ok(true),
             Ok(Progress::Bootstrapping) if may_defer => return Ok(false),
             Ok(Progress::Bootstrapping) => {
-                let why = "waiting for more nodes to bootstrap the cluster";
-                (why.to_owned(), String::new())
+                ("it has not joined the cluster yet".to_owned(), String::new())
             }
             // An undo is the emergency exit, so it does not stop while other nodes still have to
             // roll back.

@@ -60,6 +60,11 @@ pub(super) fn plan_order<'a>(
     Ok(chosen)
 }
 
+/// Returns true if the node has migrated or needs no migration, and does not wait for a cluster.
+pub(super) fn is_cluster_member(node: &NodeTakeover) -> bool {
+    matches!(node.stage, Some(Stage::Over | Stage::None)) && !node.bootstrapping
+}
+
 /// Fails if too few nodes would migrate to bootstrap the cluster. They could not start pods, and
 /// the command would wait in vain.
 fn check_quorum(nodes: &[NodeTakeover], chosen: &[&NodeTakeover]) -> Result<(), String> {
@@ -151,7 +156,7 @@ fn unverified_paths(before: &NodeTakeover, now: &NodeTakeover) -> Option<String>
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Progress {
     Done,
-    /// The step is done, except that more nodes must join to bootstrap the cluster.
+    /// The step is done, except that the node belongs to no cluster. Bootstrapping one may take more nodes.
     Bootstrapping,
     /// The step is done, but the node's pods do not respond, or packets between nodes are lost.
     PathsUnverified(String),
@@ -275,6 +280,17 @@ mod tests {
         };
         assert_eq!(order(&[]), ["n2", "n3", "n1"]);
         assert_eq!(order(&["n3"]), ["n3"]);
+    }
+
+    #[test]
+    fn only_a_node_that_has_joined_shows_that_the_cluster_exists() {
+        for stage in [Stage::Over, Stage::None] {
+            let joined = node("n1", Some(stage));
+            assert!(is_cluster_member(&joined));
+            assert!(!is_cluster_member(&NodeTakeover { bootstrapping: true, ..joined }));
+        }
+        assert!(!is_cluster_member(&node("n1", Some(Stage::Before))));
+        assert!(!is_cluster_member(&node("n1", None)));
     }
 
     #[test]
