@@ -318,6 +318,19 @@ fn the_command_waits_for_a_node_that_has_not_joined_the_existing_cluster() -> Re
     Ok(())
 }
 
+/// The cluster's only voter is in standby when the other node migrates.
+#[test]
+fn a_node_joins_the_cluster_of_a_trial_that_was_rolled_back() -> Result<()> {
+    let (cluster, old) = start_waiting_cluster(Cluster::builder().kubernetes(), 2)?;
+    let n1 = cluster.node(1);
+    let trial = takeover_succeeds(n1, &["n2"])?;
+    takeover_succeeds(n1, &["--undo", "n2"])?;
+    let migration = takeover_succeeds(n1, &["--all"])?;
+    ensure!(!(trial + &migration).contains("not verified yet"), "a verification was postponed");
+    assert_eq!((unmigrated_pods(&cluster, &old, 1)?, unmigrated_pods(&cluster, &old, 2)?), (0, 0));
+    Ok(())
+}
+
 #[test]
 fn takeover_routes_need_the_token_and_the_cluster_key() -> Result<()> {
     let (cluster, old) = start_waiting_cluster(Cluster::builder().env("PASSWORD", ""), 2)?;

@@ -111,10 +111,12 @@ pub(crate) fn run(
     let (mut done, mut deferred, mut failure) = (Vec::new(), Vec::new(), None);
     let had_cluster = nodes.iter().any(is_cluster_member);
     for node in order {
-        // Once the cluster exists, a node that migrates does not have to wait for the next one.
-        let has_cluster = had_cluster || !done.is_empty();
-        let may_defer = desired == Takeover::Undo || !has_cluster;
-        match run_step(client, &node.name, desired, may_defer, &mut print) {
+        let has_joined = |earlier: &NodeTakeover| {
+            fetch_node(client, &earlier.name).is_ok_and(|now| is_cluster_member(&now))
+        };
+        let has_cluster =
+            || had_cluster || !done.is_empty() || deferred.first().is_some_and(has_joined);
+        match run_step(client, &node.name, desired, &has_cluster, &mut print) {
             Ok(None) => done.push(node.name.clone()),
             Ok(Some(before)) => deferred.push(before),
             Err(stop) => {
@@ -128,7 +130,14 @@ pub(crate) fn run(
             break;
         }
         let ticker = Ticker::start(format!("{}: verifying", node.name));
-        match await_step(client, &node, desired, false, &ticker) {
+        match await_step(
+            client,
+            &node,
+            desired,
+            false,
+            &|| had_cluster || !done.is_empty(),
+            &ticker,
+        ) {
             Ok(_) => {
                 let _ = print(format!("{}  verified", node.name));
                 done.push(node.name);
@@ -225,13 +234,13 @@ fn with_retries<T>(request: impl Fn() -> Result<T, ClientError>) -> Result<T, Cl
 }
 
 /// Requests a migration step (migrate, undo or finish) from a node and waits until it is complete.
-/// With `may_defer`, returns the node's state before the step if it can only be verified after the
-/// other nodes have followed.
+/// If the node can only be verified after the other nodes have followed, returns its state before
+/// the step.
 fn run_step(
     client: &Client,
     node: &str,
     desired: Takeover,
-    may_defer: bool,
+    has_cluster: &dyn Fn() -> bool,
     print: &mut impl FnMut(String) -> std::io::Result<()>,
 ) -> Result<Option<NodeTakeover>, StepFailure> {
     let failed = |error: ClientError| {
@@ -246,7 +255,7 @@ fn run_step(
     let before = with_retries(|| fetch_node(client, node)).map_err(failed)?;
     let request = json!(TakeoverRequest { node: node.to_owned(), desired }).to_string();
     with_retries(|| client.call(Route::RequestTakeover, &request)).map_err(failed)?;
-    let verified = await_step(client, &before, desired, may_defer, &ticker)?;
+    let verified = await_step(client, &before, desired, true, has_cluster, &ticker)?;
     drop(ticker);
     let note = if verified { "" } else { "; not verified yet" };
     let _ = print(format!(
@@ -257,12 +266,13 @@ fn run_step(
 }
 
 /// Waits until a node has completed the requested step. With `may_defer`, returns false if the node
-/// is only waiting for other nodes to follow.
+/// is only waiting for other nodes to follow. `has_cluster` returns whether a cluster is known to exist.
 fn await_step(
     client: &Client,
     before: &NodeTakeover,
     desired: Takeover,
     may_defer: bool,
+    has_cluster: &dyn Fn() -> bool,
     ticker: &Ticker,
 ) -> Result<bool, StepFailure> {
     let (start, node) = (Instant::now(), before.name.clone());
@@ -271,9 +281,14 @@ fn await_step(
             .map(|now| evaluate_step(before, &now, desired))
         {
             Ok(Progress::Done) => return Ok(true),
+            // Migrating the next node would not help this one to join.
+            Ok(Progress::Bootstrapping) if desired != Takeover::Undo && has_cluster() => {
+                ("it has not joined the cluster yet".to_owned(), String::new())
+            }
             Ok(Progress::Bootstrapping) if may_defer => return Ok(false),
             Ok(Progress::Bootstrapping) => {
-                ("it has not joined the cluster yet".to_owned(), String::new())
+                let why = "waiting for more nodes to bootstrap the cluster";
+                (why.to_owned(), String::new())
             }
             // An undo is the emergency exit, so it does not stop while other nodes still have to
             // roll back.
