@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use weft_tests::services::echo::{ECHO_PORT, EchoServer, Transport};
@@ -16,7 +17,11 @@ use super::underlay::{
     TcpFlow, UdpFlow, assert_no_bypass, assert_no_checksum_errors, wait_for_echoes,
     wait_vxlan_bypass,
 };
-use super::{forwarded_packets, install_forward_counters};
+use super::{forwarded_packets, install_forward_counters, wait_loaded_within};
+
+/// Under emulation, the kernel's verifier can take longer than `WAIT_TIMEOUT` for the first-packet programs.
+/// The suite `verifier-budget` limits its work by counting instructions.
+const VERIFIER_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn run_shell(command: &str) -> Result {
     ensure!(Command::new("sh").args(["-c", command]).status()?.success(), "{command}");
@@ -93,6 +98,11 @@ fn check_first_packets(cluster: &mut Cluster, pods: &[Pod]) -> Result {
         node.start()?;
     }
     cluster.wait_ready()?;
+    let start = Instant::now();
+    for node in cluster.nodes() {
+        let state = wait_loaded_within(node, VERIFIER_TIMEOUT)?;
+        println!("{}: the fast path is {state} after {:.0?}", node.plan.name, start.elapsed());
+    }
     let (client, _server) = (pods[0].netns(), EchoServer::start(&pods[1].netns(), "server")?);
     for address in pods[1].result.addresses() {
         for transport in [Transport::Tcp, Transport::Udp] {
@@ -170,7 +180,7 @@ fn no_packet_skips_the_hosts_ipsec() -> Result {
         }
     }
     // Wait until the cached tunnel bypass entries expire.
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    std::thread::sleep(Duration::from_millis(1100));
     assert_no_bypass(cluster.node(1), &flow, 5)
 }
 

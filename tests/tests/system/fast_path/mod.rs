@@ -202,8 +202,12 @@ fn slow_packets_per_200_echoes(node: &Node, streams: &[SteadyStream]) -> Result<
 
 /// Waits until the agent has finished loading the programs, and returns the state of the fast path.
 pub(crate) fn wait_loaded(node: &Node) -> Result<String> {
+    wait_loaded_within(node, WAIT_TIMEOUT)
+}
+
+fn wait_loaded_within(node: &Node, timeout: Duration) -> Result<String> {
     let mut state = String::new();
-    wait_until("the programs to be loaded", WAIT_TIMEOUT, || {
+    wait_until("the programs to be loaded", timeout, || {
         state = node.status()?.dataplane.fast_path;
         Ok(state != weft_proto::api::FAST_PATH_LOADING)
     })?;
