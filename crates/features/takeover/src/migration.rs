@@ -108,10 +108,7 @@ impl Migration {
             let (shared, old) = (Arc::clone(&self), record.clone());
             let adopted = machine::blocking(move || shared.adopt(&old)).await;
             match adopted {
-                Ok(Ok(true)) => {
-                    self.publisher.publish_intent();
-                    self.take_host_ports(&record).await;
-                }
+                Ok(Ok(true)) => self.take_host_ports(&record).await,
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => {
                     tracing::warn!("cannot take over pods of {}: {error:#}", record.plugin);
@@ -157,6 +154,9 @@ impl Migration {
         }
         restore::save_bridge_ports(&self.config, &adopted)?;
         self.divert_old_ipam(record);
+        // The data plane deletes every veth with weft's alias that its intent lacks. At startup it has
+        // no intent yet, and deletes nothing.
+        self.publisher.publish_intent();
         weft_dataplane::takeover::adopt(&self.config.node_name, &adopted, &record.predecessor())?;
         tracing::info!(pods = adopted.len(), "taken over from {}", record.plugin);
         Ok(true)
