@@ -44,6 +44,8 @@ pub(super) struct History {
     losses: Option<(Instant, u32)>,
     pub inconclusive_rounds: u32,
     pub trace: Option<Trace>,
+    /// Whether `trace` is the first of this failure, and saw no packet. On a busy node, a trace can miss them.
+    pub is_trace_doubtful: bool,
     /// When the last outcome was recorded.
     recorded_at: Option<Instant>,
     /// Whether the last sample had a [`Sample::cause`].
@@ -61,6 +63,7 @@ impl History {
             losses: None,
             inconclusive_rounds: 0,
             trace: None,
+            is_trace_doubtful: false,
             recorded_at: None,
             has_cause: false,
             need: *need,
@@ -132,6 +135,8 @@ impl History {
 
     /// Records why all flows are lost. Earlier partial loss then no longer matters.
     pub(super) fn set_trace(&mut self, trace: Trace) {
+        self.is_trace_doubtful =
+            self.trace.is_none() && trace.finding.evidence == Evidence::Nothing;
         self.trace = Some(trace);
         self.window = LossWindow::default();
     }

@@ -18,7 +18,7 @@ use super::sample::{Flows, IDLE_FLOWS, Measurement, Outcome, Sample};
 const SUSPECT_FLOWS: usize = 6;
 /// How many flows of a single round confirm that a check is still lossy.
 const MIN_CONFIRMING_LOSSES: usize = 2;
-/// Minimum age at which a failure is traced again, if this host has changed since.
+/// Minimum age at which a failure is traced again, if this host has changed since or the trace is doubtful.
 const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(10);
 /// Age at which a failure is traced again in any case.
 const MAX_TRACE_INTERVAL: Duration = Duration::from_secs(300);
@@ -241,7 +241,8 @@ impl Verdicts {
         if !is_failing(history) {
             return has_changed && now >= *at + MAX_TRACE_INTERVAL;
         }
-        let max_age = if has_changed { MIN_TRACE_INTERVAL } else { MAX_TRACE_INTERVAL };
+        let may_be_wrong = has_changed || history.is_trace_doubtful;
+        let max_age = if may_be_wrong { MIN_TRACE_INTERVAL } else { MAX_TRACE_INTERVAL };
         now >= *at + max_age || !self.checks.get(traced_check).is_some_and(is_failing)
     }
 
@@ -567,6 +568,13 @@ mod tests {
         assert_eq!(run(12, Lost, Some("b")), (Failing, Some("b".into()), 0));
         assert_eq!(run(13, Lost, None), (Retrying, None, 1));
         assert_eq!(run(14, Answered, None), (Verified, None, 0));
+    }
+
+    #[test]
+    fn a_trace_that_saw_no_packet_is_repeated_once() {
+        let mut rounds = Rounds::new(Evidence::Nothing);
+        rounds.run(100, [Lost; 2]);
+        assert_eq!(rounds.trace_count, 2);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use weft_tests::{Result, wait_until};
 use super::egress::{self, EGRESS_IP};
 use super::environment::add_rule;
 use super::lab::{Lab, VIP};
+use crate::canary::failures::wait_for_failure;
 use crate::canary::testbed::canary_status;
 use crate::service_proxy::lab::request;
 
@@ -35,10 +36,10 @@ fn check_rule_is_named(lab: &Lab, number: usize, hook: &str, rule: &str, lost: &
     add_rule(&lab.node(number).netns(), &format!("{hook} priority 0"), rule)?;
     // Only a change to n1 itself makes its canary run before the next periodic round.
     add_rule(&lab.node(1).netns(), "input priority 0", "counter")?;
-    let message = wait_condition(lab.node(1), &Reason::PodPathFailing)?.message;
-    let place = [format!("on n{number}, rule "), format!("inet environment {hook} ")];
-    ensure!(place.iter().all(|part| message.contains(part)), "{message}");
-    ensure!(message.contains("fail through a virtual IP") && message.ends_with(lost), "{message}");
+    let (node, chain) = (format!("on n{number}, rule "), format!("inet environment {hook} "));
+    // The semicolon separates the end of the message from the hint.
+    let end = format!("{lost};");
+    wait_for_failure(lab.node(1), &["fail through a virtual IP", &node, &chain, &end])?;
     lab.node(number).exec(&["nft", "delete table inet environment"])?;
     wait_verified(lab, CHECK_COUNT)
 }
