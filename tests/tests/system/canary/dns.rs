@@ -1,13 +1,13 @@
 //! Status reports that pods cannot resolve names, and names the place.
 
 use anyhow::ensure;
-use weft_proto::api::{Health, Reason};
-use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
+use weft_tests::conditions::{CONDITION_TIMEOUT, wait_healthy};
 use weft_tests::engines::SiteDns;
 use weft_tests::{Result, wait_until};
 
 use super::failures::{check_outages, filter, wait_for_failure, wait_for_failure_within};
 use super::healthy::{DNS_GRACE_PERIOD, stays_ok};
+use super::outages::wait_for_verdict;
 use super::testbed::{
     DNS_IP, DnsService, Options, PARTIAL_LOSS_TIMEOUT, SERVICE_IP, Testbed, put_dns_service,
     wait_verified,
@@ -198,11 +198,7 @@ fn a_service_that_is_replaced_at_the_same_address_raises_nothing() -> Result {
 #[test]
 fn a_wrongly_guessed_domain_is_a_note_until_a_pod_shows_the_right_one() -> Result {
     let testbed = Testbed::start_with(Options { domain: "k8s.test", ..Options::default() })?;
-    let note = wait_condition(testbed.node(), &Reason::PodPathClosed)?;
-    ensure!(
-        note.message.contains("NXDOMAIN") && testbed.node().status()?.health == Health::Ok,
-        "{note:?}"
-    );
+    wait_for_verdict(testbed.node(), Some("NXDOMAIN"))?;
     [1, 2]
         .into_iter()
         .try_for_each(|number| testbed.add_pod_with_dns(number, DNS_IP, "ClusterFirst"))?;

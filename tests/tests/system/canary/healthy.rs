@@ -13,7 +13,9 @@ use weft_tests::{Node, Result, binaries, wait_until};
 use super::dns::start_cache;
 use super::testbed::{Options, Testbed, canary_status};
 
-/// A little longer than the canary waits for DNS that has never answered. Only `service` has a longer grace period.
+/// How long the canary waits for DNS that has never answered.
+const FIRST_DNS_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// A little longer than [`FIRST_DNS_ANSWER_TIMEOUT`]. Only `service` has a longer grace period.
 pub(super) const DNS_GRACE_PERIOD: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -57,7 +59,10 @@ fn roll_out(node: &mut Node) -> Result {
 /// Starts the cluster with this version, or else with the previous one, and then rolls this version out.
 fn check(mut host: Host, is_upgrade: bool) -> Result {
     host.options.binaries = is_upgrade.then(binaries::previous).transpose()?;
+    let start = Instant::now();
     let mut testbed = Testbed::start_with(host.options)?;
+    // The DNS pod starts after the agents. If a busy machine delays it, they rightly report that.
+    let was_dns_late = start.elapsed() > FIRST_DNS_ANSWER_TIMEOUT;
     let _cache = host.has_cache.then(|| start_cache(&testbed, "nodelocaldns")).transpose()?;
     if host.has_dead_upstream {
         testbed.dns.ignore_unknown_names();
@@ -105,7 +110,12 @@ fn check(mut host: Host, is_upgrade: bool) -> Result {
     }
     for (node, offset) in testbed.cluster.nodes().iter().zip(log_offsets) {
         let log = node.log().split_off(offset);
-        ensure!(!log.contains("PodPathFailing") && !log.contains("RolloutHeld"), "{log}");
+        let is_false_alarm = |line: &str| {
+            let is_justified = was_dns_late && line.contains("has no ready endpoint");
+            let is_raised = line.contains("PodPathFailing") && !line.contains("resolved reason=");
+            is_raised && !is_justified
+        };
+        ensure!(!log.lines().any(is_false_alarm) && !log.contains("RolloutHeld"), "{log}");
         let bans = node.exec(&["sh", "-c", "nft list set ip detector banned 2>/dev/null || :"])?;
         ensure!(!bans.contains("elements"), "{bans}");
     }

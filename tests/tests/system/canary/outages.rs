@@ -101,7 +101,7 @@ mod faults {
 }
 
 /// Waits for a note with `effect` or, without one, for an outage.
-fn wait_for_verdict(node: &Node, effect: Option<&str>) -> Result<Condition> {
+pub(super) fn wait_for_verdict(node: &Node, effect: Option<&str>) -> Result<Condition> {
     let reason = if effect.is_some() { Reason::PodPathClosed } else { Reason::PodPathFailing };
     let mut found = None;
     wait_until(&format!("{reason:?} with {effect:?}"), CONDITION_TIMEOUT, || {
