@@ -159,8 +159,9 @@ impl Testbed {
                 continue;
             }
             wait_until(&format!("the history of n{node}"), CONDITION_TIMEOUT, || {
-                let file: Option<Value> = weft_host::files::read_json(&path)?;
-                let history = &file.context("there is no history")?["shared"];
+                // An agent whose history is empty does not replace a corrupt file.
+                let file: Value = weft_host::files::read_json_if_intact(&path)?.unwrap_or_default();
+                let history = &file["shared"];
                 Ok(OBJECTS.iter().all(|name| {
                     let version = history["objects"][name]["version"].as_str();
                     let spec = version
