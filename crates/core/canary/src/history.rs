@@ -44,7 +44,7 @@ pub(super) struct History {
     losses: Option<(Instant, u32)>,
     pub inconclusive_rounds: u32,
     pub trace: Option<Trace>,
-    /// Whether `trace` is the first of this failure, and saw no packet. On a busy node, a trace can miss them.
+    /// Whether `trace` is the first of this failure, and saw no packet. A busy node can miss the probes.
     pub is_trace_doubtful: bool,
     /// When the last outcome was recorded.
     recorded_at: Option<Instant>,

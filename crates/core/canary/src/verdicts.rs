@@ -18,7 +18,7 @@ use super::sample::{Flows, IDLE_FLOWS, Measurement, Outcome, Sample};
 const SUSPECT_FLOWS: usize = 6;
 /// How many flows of a single round confirm that a check is still lossy.
 const MIN_CONFIRMING_LOSSES: usize = 2;
-/// Minimum age at which a failure is traced again, if this host has changed since or the trace is doubtful.
+/// Minimum age at which a failure is traced again, if this host has changed since or the first trace saw no packet.
 const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(10);
 /// Age at which a failure is traced again in any case.
 const MAX_TRACE_INTERVAL: Duration = Duration::from_secs(300);

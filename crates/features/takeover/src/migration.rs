@@ -154,8 +154,8 @@ impl Migration {
         }
         restore::save_bridge_ports(&self.config, &adopted)?;
         self.divert_old_ipam(record);
-        // The data plane deletes every veth with weft's alias that its intent lacks. At startup it has
-        // no intent yet, and deletes nothing.
+        // Publish the pods before their veths get weft's alias, because the data plane deletes such a
+        // veth if its intent lacks the pod. At startup, there is no intent yet, and this does nothing.
         self.publisher.publish_intent();
         weft_dataplane::takeover::adopt(&self.config.node_name, &adopted, &record.predecessor())?;
         tracing::info!(pods = adopted.len(), "taken over from {}", record.plugin);

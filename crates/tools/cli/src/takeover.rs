@@ -266,7 +266,8 @@ fn run_step(
 }
 
 /// Waits until a node has completed the requested step. With `may_defer`, returns false if the node
-/// is only waiting for other nodes to follow. `has_cluster` returns whether a cluster is known to exist.
+/// is only waiting for other nodes to follow. A migrating node does not need them once `has_cluster`
+/// returns true.
 fn await_step(
     client: &Client,
     before: &NodeTakeover,
