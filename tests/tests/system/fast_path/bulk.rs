@@ -208,7 +208,7 @@ fn streams_and_batched_datagrams_bypass_the_vxlan_device_with_any_offloads() -> 
                 let what = format!("data for {address}, with {offloads},");
                 wait_bulk_bypass(node, Role::Sender, &what, || send_stream(&pods[0], to, address))?;
                 wait_bulk_bypass(node, Role::Sender, &what, || {
-                    send_batches(&pods[0], to, address)
+                    send_split_batches(&pods[0], to, address)
                 })?;
             }
         }
@@ -222,7 +222,7 @@ fn streams_and_batched_datagrams_bypass_the_vxlan_device_with_any_offloads() -> 
             }
             if !is_whole || can_decapsulate_gso() {
                 wait_bulk_bypass(node, Role::Receiver, &what, || {
-                    send_batches(client, to, address)
+                    send_split_batches(client, to, address)
                 })?;
             }
             send_stream(client, to, address)?;
