@@ -11,7 +11,7 @@ use super::testbed::{HostChange, Testbed, wait_verified};
 use crate::diagnose::wait_for_output;
 
 /// Waits for a `PodPathFailing` condition that contains all `parts`.
-pub(crate) fn wait_for_failure(node: &Node, parts: &[&str]) -> Result {
+pub(super) fn wait_for_failure(node: &Node, parts: &[&str]) -> Result {
     wait_for_failure_within(node, parts, CONDITION_TIMEOUT)
 }
 

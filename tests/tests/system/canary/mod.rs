@@ -4,7 +4,7 @@ mod closed;
 mod cost;
 mod dns;
 mod dns_policy;
-pub(crate) mod failures;
+mod failures;
 mod harmless;
 mod healthy;
 mod hosts;

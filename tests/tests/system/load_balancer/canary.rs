@@ -4,13 +4,12 @@ use anyhow::{Context, ensure};
 use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_proto::api::canary::{CheckState, PodPath};
-use weft_tests::conditions::{CONDITION_TIMEOUT, wait_condition, wait_healthy};
+use weft_tests::conditions::{CONDITION_TIMEOUT, find_condition, wait_condition, wait_healthy};
 use weft_tests::{Result, wait_until};
 
 use super::egress::{self, EGRESS_IP};
 use super::environment::add_rule;
 use super::lab::{Lab, VIP};
-use crate::canary::failures::wait_for_failure;
 use crate::canary::testbed::canary_status;
 use crate::service_proxy::lab::request;
 
@@ -37,9 +36,15 @@ fn check_rule_is_named(lab: &Lab, number: usize, hook: &str, rule: &str, lost: &
     // Only a change to n1 itself makes its canary run before the next periodic round.
     add_rule(&lab.node(1).netns(), "input priority 0", "counter")?;
     let (node, chain) = (format!("on n{number}, rule "), format!("inet environment {hook} "));
-    // The semicolon separates the end of the message from the hint.
-    let end = format!("{lost};");
-    wait_for_failure(lab.node(1), &["fail through a virtual IP", &node, &chain, &end])?;
+    let parts = ["fail through a virtual IP", &node, &chain];
+    wait_until("the message to name the rule", CONDITION_TIMEOUT, || {
+        let status = lab.node(1).status()?;
+        let failure = find_condition(&status, &Reason::PodPathFailing).context("no failure")?;
+        let message = &failure.message;
+        ensure!(parts.iter().all(|part| message.contains(part)), "{message}");
+        ensure!(message.ends_with(lost), "{message}");
+        Ok(true)
+    })?;
     lab.node(number).exec(&["nft", "delete table inet environment"])?;
     wait_verified(lab, CHECK_COUNT)
 }
