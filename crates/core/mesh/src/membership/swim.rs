@@ -426,13 +426,34 @@ impl Swim {
             if self.is_false_death_notice(to, &data) {
                 continue;
             }
-            let (to, data) = self.route_packet(to, &data);
+            let probe = self.probe_with_suspicion(to, &data);
+            let (to, data) = self.route_packet(to, probe.as_deref().unwrap_or(&data));
             // A malicious peer can invent identities of this node, which foca then tries to
             // contact.
             if to != self.me().node {
                 return Some((to, data));
             }
         }
+    }
+
+    /// If `data` is a Ping to a suspect, returns a copy whose first update is the suspicion.
+    ///
+    /// A member refutes only the suspicions that it receives, and gossip can be lost. A suspicion may
+    /// also never time out: foca starts no timer for one that it learns by gossip, and drops its timers
+    /// when this node changes its identity.
+    fn probe_with_suspicion(&self, to: SwimId, data: &[u8]) -> Option<Vec<u8>> {
+        let suspicion = self.index.member(to.node).filter(|it| it.state() == State::Suspect)?;
+        let mut body = data;
+        if !matches!(SwimCodec.decode_header(&mut body).ok()?.message, Message::Ping(_)) {
+            return None;
+        }
+        let header = &data[..data.len() - body.len()];
+        let mut updates = Vec::new();
+        SwimCodec.encode_member(&suspicion, &mut updates).ok()?;
+        updates.extend_from_slice(body.get(COUNT_LEN..)?);
+        let count = updates.len().min(MAX_PACKET_LEN - header.len() - COUNT_LEN) / MEMBER_LEN;
+        updates.truncate(count * MEMBER_LEN);
+        Some([header, &u16::try_from(count).ok()?.to_be_bytes(), &updates].concat())
     }
 
     /// Returns true if the packet tells a live member that it is dead. foca 2.0.0 sends this when a

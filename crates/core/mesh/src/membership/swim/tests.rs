@@ -30,6 +30,20 @@ impl World {
         world
     }
 
+    /// Returns a full mesh in which every node knows all others.
+    fn full_mesh(count: u8) -> Self {
+        let mut world = Self::new(count);
+        for (a, b) in (1..=count).flat_map(|a| (1..=count).map(move |b| (a, b))) {
+            if a != b {
+                world.connect(a, b, 1);
+            }
+        }
+        let all = usize::from(count) - 1;
+        let joined = |w: &Self| w.nodes.values().all(|n| n.liveness().len() == all);
+        world.run_until(Duration::from_secs(20), joined);
+        world
+    }
+
     fn connect(&mut self, a: u8, b: u8, session: u64) {
         let now = self.now;
         self.nodes.get_mut(&id(a)).unwrap().handle(now, Input::Connected(id(b), session)).unwrap();
@@ -52,6 +66,16 @@ impl World {
             if let Some(node) = self.nodes.get_mut(&to) {
                 let _ = node.handle(self.now, Input::Packet(from, data));
             }
+        }
+    }
+
+    /// Runs for `duration`, and calls [`Swim::announce`] on every node once per second and at the end.
+    fn run_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while self.now < end {
+            let pause = end.min(self.now + ANNOUNCE_INTERVAL);
+            self.run_until(ANNOUNCE_INTERVAL, |w| w.now >= pause);
+            self.nodes.values_mut().for_each(|n| n.announce(self.now, &[]));
         }
     }
 
@@ -105,11 +129,7 @@ fn a_healed_partition_is_one_cluster_again() {
     let healed = world.now;
     while !everywhere(&world, Liveness::Alive) {
         assert!(world.now - healed < Duration::from_secs(30), "still apart");
-        for _ in 0..50 {
-            world.step();
-        }
-        let now = world.now;
-        world.nodes.values_mut().for_each(|n| n.announce(now, &[]));
+        world.run_for(ANNOUNCE_INTERVAL);
     }
 }
 
@@ -175,6 +195,60 @@ fn a_lost_connection_makes_a_suspect_that_refutes() {
     world.run_until(Duration::from_secs(10), |w| w.liveness(1, 3) == Some(Liveness::Alive));
 }
 
+/// After some of these interruptions, the others have declared node 1 dead, while it only suspects them.
+#[test]
+fn no_member_stays_a_suspect_after_an_interruption() {
+    let mut stuck = Vec::new();
+    for nodes in [2, 3, 8] {
+        for interruption in (0..80).map(|tenths| Duration::from_millis(100 * tenths)) {
+            let mut world = World::full_mesh(nodes);
+            // Varies the phase of the probes at which the interruption starts.
+            world.run_for(Duration::from_secs(3) + interruption / 7);
+            world.partition_after = 1;
+            world.run_for(interruption);
+            world.partition_after = 0;
+            world.run_for(Duration::from_secs(30));
+            let mut states = world.nodes.values().flat_map(|n| n.liveness().into_values());
+            if states.any(|state| state != Liveness::Alive) {
+                stuck.push((nodes, interruption));
+            }
+        }
+    }
+    assert_eq!(stuck, []);
+}
+
+#[test]
+fn a_suspect_refutes_even_if_all_gossip_about_it_was_lost() {
+    let mut world = World::full_mesh(3);
+    let suspicion = Member::new(world.nodes[&id(3)].me(), 0, State::Suspect);
+    world.nodes.get_mut(&id(1)).unwrap().apply_updates(&[suspicion], false).unwrap();
+    assert_eq!(world.liveness(1, 3), Some(Liveness::Suspect));
+    world.run_until(Duration::from_secs(10), |w| w.liveness(1, 3) != Some(Liveness::Suspect));
+    assert_eq!(world.liveness(1, 3), Some(Liveness::Alive));
+}
+
+#[test]
+fn a_full_probe_of_a_suspect_keeps_the_updates_that_fit() {
+    let member = |n, state| Member::new(SwimId { node: id(n), session: 1, rejoins: 0 }, 0, state);
+    let suspicion = member(2, State::Suspect);
+    let mut swim = Swim::new(id(1), 1, 1);
+    swim.apply_updates(std::slice::from_ref(&suspicion), false).unwrap();
+    swim.apply_updates(&Vec::from_iter((3..50).map(|n| member(n, State::Down))), true).unwrap();
+    let now = Instant::now();
+    swim.drain_output(now);
+    swim.tick(now + config(8).probe_period);
+    let is_ping = |data: &Vec<u8>| {
+        matches!(SwimCodec.decode_header(&data[..]).unwrap().message, Message::Ping(_))
+    };
+    let packet = std::iter::from_fn(|| swim.poll()).map(|(_, data)| data).find(is_ping).unwrap();
+    assert!((MAX_PACKET_LEN - MEMBER_LEN..=MAX_PACKET_LEN).contains(&packet.len()));
+    let mut body = &packet[..];
+    SwimCodec.decode_header(&mut body).unwrap();
+    let (_, updates) = strip_known_updates(&packet, body, |_| true);
+    assert_eq!(updates.first(), Some(&suspicion));
+    assert!(updates[1..].iter().all(|update| update.state() == State::Down));
+}
+
 #[test]
 fn probing_continues_in_a_new_session_without_incoming_packets() {
     let mut world = World::new(2);
@@ -217,15 +291,7 @@ fn live_earlier_or_maximal_identity_is_not_superseded() {
 
 /// Returns how often a live member was declared dead during one hour in a full mesh.
 fn false_deaths(nodes: u8, loss: u32) -> usize {
-    let mut world = World::new(nodes);
-    for (a, b) in (1..=nodes).flat_map(|a| (1..=nodes).map(move |b| (a, b))) {
-        if a != b {
-            world.connect(a, b, 1);
-        }
-    }
-    let all = usize::from(nodes) - 1;
-    let joined = |w: &World| w.nodes.values().all(|n| n.liveness().len() == all);
-    world.run_until(Duration::from_secs(20), joined);
+    let mut world = World::full_mesh(nodes);
     world.loss = loss;
     let mut dead = BTreeSet::new();
     let mut deaths = 0;
