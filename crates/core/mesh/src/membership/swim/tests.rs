@@ -200,7 +200,7 @@ fn a_lost_connection_makes_a_suspect_that_refutes() {
 fn no_member_stays_a_suspect_after_an_interruption() {
     let mut stuck = Vec::new();
     for nodes in [2, 3, 8] {
-        for interruption in (0..80).map(|tenths| Duration::from_millis(100 * tenths)) {
+        for interruption in (0..8000).step_by(100).map(Duration::from_millis) {
             let mut world = World::full_mesh(nodes);
             // Varies the phase of the probes at which the interruption starts.
             world.run_for(Duration::from_secs(3) + interruption / 7);
