@@ -377,6 +377,8 @@ async fn join_once(core: &Arc<Core>) -> bool {
             }
             Err(e) => {
                 tracing::debug!("join: {e}");
+                // Clear an earlier rejection, which would hide a lost quorum in the status.
+                core.set_join_wait(None);
                 Duration::from_secs(1)
             }
         };

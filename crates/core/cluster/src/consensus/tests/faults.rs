@@ -279,6 +279,27 @@ async fn a_voter_that_lost_its_disk_follows_as_a_new_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_earlier_rejection_does_not_hide_a_lost_quorum() {
+    let world = World::default();
+    let mut nodes = bootstrapped(&world).await;
+    let mut namesake = world.node(4, BootstrapMode::Observer);
+    namesake.name = nodes[0].name.clone();
+    world.start(&mut namesake).await.unwrap();
+    let is_rejected = || namesake.waiting().contains("two machines must not share a name");
+    until("the name is rejected", is_rejected).await;
+
+    for node in &mut nodes[1..] {
+        world.stop(node).await;
+    }
+    until("the lost quorum is reported", || namesake.waiting().starts_with("no quorum")).await;
+
+    for node in &mut nodes[1..] {
+        world.start(node).await.unwrap();
+    }
+    until("the name is rejected again", is_rejected).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_wiped_bootstrap_nodes_do_not_create_a_second_cluster() {
     let world = World::default();
     let mut nodes = bootstrapped(&world).await;
