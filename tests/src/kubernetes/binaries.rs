@@ -7,6 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::executables;
+
 /// The Kubernetes version that is installed by default.
 const DEFAULT_VERSION: &str = "1.34.3";
 /// The oldest supported version, chosen with `1.20`.
@@ -104,7 +106,7 @@ impl Binaries {
             let from = fs::canonicalize(self.path(name))?;
             let to = directory.join(name);
             fs::hard_link(&from, &to)
-                .or_else(|_| fs::copy(&from, &to).map(drop))
+                .or_else(|_| executables::copy(&from, &to))
                 .with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
         }
         Ok(directory)

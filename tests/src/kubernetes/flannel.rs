@@ -5,9 +5,7 @@
 //! Otherwise this module creates the same devices, routes and rules, and a script stands in for the
 //! plugin.
 
-use std::fs::{self, Permissions};
 use std::net::IpAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +17,7 @@ use super::family::Family;
 use super::kubectl::write_json;
 use super::node::KubeNode;
 use super::{KubeCluster, pods, reference};
+use crate::executables;
 
 /// The interface that carries flannel's tunnels. The nodes' InternalIPs are on another one.
 pub const UPLINK: &str = "eth1";
@@ -120,7 +119,7 @@ fn add_uplink(cluster: &KubeCluster, node: &KubeNode) -> Result<()> {
 fn start_flanneld(cluster: &KubeCluster, directory: &Path) -> Result<()> {
     cluster.import_image(IMAGE, &[("opt/bin/flanneld".to_owned(), directory.join("flanneld"))])?;
     for node in cluster.nodes() {
-        fs::copy(directory.join("flannel"), node.file("opt/cni/bin/flannel"))
+        executables::copy(&directory.join("flannel"), &node.file("opt/cni/bin/flannel"))
             .with_context(|| format!("{} has no plugin `flannel`", directory.display()))?;
     }
     cluster.kubectl().apply(&flanneld_objects(cluster.families()))?;
@@ -191,9 +190,7 @@ fn imitate(cluster: &KubeCluster, node: &KubeNode) -> Result<()> {
         create_tunnel_over(node.netns(), UPLINK, pod_family, endpoint(node), all)?;
         node.exec(&["sh", "-c", &format!("{tool} --noflush <<END\n{}END\n", rules(family, node))])?;
     }
-    let plugin = node.file("opt/cni/bin/flannel");
-    fs::write(&plugin, STAND_IN_PLUGIN).context("cannot write the plugin")?;
-    fs::set_permissions(&plugin, Permissions::from_mode(0o755))?;
+    executables::write(&node.file("opt/cni/bin/flannel"), STAND_IN_PLUGIN)?;
     let ranges: Vec<_> = families.iter().map(|it| json!([{"subnet": subnet(*it, node)}])).collect();
     let routes: Vec<_> = families.iter().map(|it| json!({"dst": pod_cidr(*it)})).collect();
     let bridge = json!({

@@ -1,6 +1,5 @@
 //! Installs the CNI reference plugins, to verify that a cluster works before weft is tested in it.
 
-use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -10,6 +9,7 @@ use super::KubeCluster;
 use super::family::Family;
 use super::kubectl::write_json;
 use super::node::KubeNode;
+use crate::executables;
 
 const PLUGIN_DIR: &str = "/usr/lib/cni";
 
@@ -24,7 +24,7 @@ fn subnet(family: Family, number: u8) -> String {
 /// Copies the plugins to a node.
 pub fn copy(node: &KubeNode) -> Result<()> {
     for name in ["bridge", "host-local", "loopback", "portmap", "tuning"] {
-        fs::copy(Path::new(PLUGIN_DIR).join(name), node.file("opt/cni/bin").join(name))
+        executables::copy(&Path::new(PLUGIN_DIR).join(name), &node.file("opt/cni/bin").join(name))
             .with_context(|| {
                 format!("no {PLUGIN_DIR}/{name}: install containernetworking-plugins")
             })?;

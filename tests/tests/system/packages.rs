@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 use weft_image::{Binary, Image, Labels};
 use weft_testkit::TempDir;
-use weft_tests::{Result, binaries, manifest, stub_scripts};
+use weft_tests::{Result, binaries, executables, manifest};
 
 const RELEASE_INPUTS: [&str; 9] = [
     "deploy",
@@ -253,7 +253,7 @@ fn the_lab_runs_outside_the_checkout() -> Result {
     fs::create_dir_all(&home)?;
     fs::create_dir_all(&bin)?;
     for program in [binaries::agent()?, binaries::shim()?] {
-        fs::copy(&program, home.join(program.file_name().context("no name")?))?;
+        executables::copy(&program, &home.join(program.file_name().context("no name")?))?;
     }
     let link = bin.join("weft-agent");
     std::os::unix::fs::symlink("../lib/weft/agent", &link)?;
@@ -330,8 +330,7 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
             .args(MANIFESTS.map(|file| scratch.join(file))),
     )?;
     // Stub out cargo, which would need the crates to update `Cargo.lock`.
-    fs::write(scratch.join("cargo"), "#!/bin/sh\n")?;
-    output(Command::new("chmod").arg("+x").arg(scratch.join("cargo")))?;
+    executables::write(&scratch.join("cargo"), "#!/bin/sh\n")?;
     let path = format!("{}:{}", scratch.display(), env::var("PATH")?);
     let script = || {
         let mut command = Command::new("bash");
@@ -387,7 +386,7 @@ printf 'sha256:%064d' "$(wc -l <pushed)" >"$4"
         for part in RELEASE_INPUTS {
             output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
         }
-        stub_scripts::install(&scratch, "skopeo", Self::SKOPEO)?;
+        executables::write(&scratch.join("skopeo"), Self::SKOPEO)?;
         Ok(Self(scratch))
     }
 

@@ -8,7 +8,7 @@ use std::{env, fs, iter};
 use anyhow::ensure;
 use serde_json::Value;
 use weft_testkit::TempDir;
-use weft_tests::{Result, manifest, stub_scripts};
+use weft_tests::{Result, executables, manifest};
 
 /// A directory of mock commands that log their calls. It is also the home and working directory.
 pub(crate) struct MockMachine(pub TempDir);
@@ -25,7 +25,7 @@ impl MockMachine {
         let always = silent.into_iter().chain([("sudo", "exec \"$@\"")]);
         for (tool, body) in always.chain(tools.iter().copied()) {
             let log_call = format!("echo \"{tool} $*\" >>'{}'", own.0.join("calls").display());
-            stub_scripts::install(&own.0, tool, &format!("#!/bin/sh\n{log_call}\n{body}\n"))?;
+            executables::write(&own.0.join(tool), &format!("#!/bin/sh\n{log_call}\n{body}\n"))?;
         }
         Ok(own)
     }

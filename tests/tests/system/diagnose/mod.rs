@@ -10,7 +10,6 @@ mod trace;
 mod workloads;
 
 use std::net::{SocketAddr, UdpSocket};
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
@@ -18,7 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use weft_lab::netns::Netns;
 use weft_tests::cluster::Builder;
-use weft_tests::{Cluster, Node, Result};
+use weft_tests::{Cluster, Node, Result, executables};
 
 /// Restarts the agents with only `NET_ADMIN` and `DAC_OVERRIDE`. Later CLI commands are restricted
 /// in the same way.
@@ -27,8 +26,8 @@ fn drop_capabilities(cluster: &mut Cluster) -> Result {
     let exe = cluster.node(1).spec().exe.display().to_string();
     let capabilities = "--bounding-set=-all,+net_admin,+dac_override --inh-caps=-all";
     std::fs::create_dir_all(cluster.exec_dir())?;
-    std::fs::write(&script, format!("#!/bin/sh\nexec setpriv {capabilities} '{exe}' \"$@\"\n"))?;
-    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))?;
+    let text = format!("#!/bin/sh\nexec setpriv {capabilities} '{exe}' \"$@\"\n");
+    executables::write(&script, &text)?;
     for number in 1..=cluster.nodes().len() {
         cluster.node_mut(number).spec_mut().exe.clone_from(&script);
         cluster.node_mut(number).start()?;

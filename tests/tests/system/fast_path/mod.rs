@@ -19,11 +19,9 @@ mod tracking;
 mod underlay;
 mod underlay_changes;
 
-use std::fs::Permissions;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -37,7 +35,8 @@ use weft_lab::pods::{CniCall, Shim};
 use weft_tests::datagrams::Datagrams;
 use weft_tests::stream::{SteadyStream, bulk};
 use weft_tests::{
-    Cluster, Node, Pod, Result, WAIT_TIMEOUT, binaries, bpf_maps, nft_counter, wait_until,
+    Cluster, Node, Pod, Result, WAIT_TIMEOUT, binaries, bpf_maps, executables, nft_counter,
+    wait_until,
 };
 
 const PORT: u16 = 8080;
@@ -506,8 +505,7 @@ fn start_without_capabilities(cluster: &mut Cluster, capabilities: &str) -> Resu
         binaries::agent()?.display()
     );
     let agent = cluster.exec_dir().join("agent-without-bpf");
-    std::fs::write(&agent, script)?;
-    std::fs::set_permissions(&agent, Permissions::from_mode(0o755))?;
+    executables::write(&agent, &script)?;
     cluster.node_mut(1).spec_mut().exe.clone_from(&agent);
     cluster.node_mut(1).start()?;
     cluster.wait_ready().map(drop)

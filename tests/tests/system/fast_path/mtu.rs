@@ -1,15 +1,13 @@
 //! Pods differ in their MTU after a migration, or after a change of `MTU` or `ENCRYPTION`. A packet that
 //! is too big for its destination must take the slow path.
 
-use std::fs::Permissions;
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, ensure};
 use nix::libc;
 use weft_lab::netns::Netns;
-use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, wait_until};
+use weft_tests::{Cluster, Node, Pod, Result, WAIT_TIMEOUT, executables, wait_until};
 
 use super::{forwarded_packets, install_forward_counters, wait_programs};
 
@@ -35,8 +33,7 @@ pub(super) fn restart_as_linux_6_1(cluster: &mut Cluster, number: usize) -> Resu
         release.display(),
         node.spec().exe.display()
     );
-    std::fs::write(&wrapper, script)?;
-    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+    executables::write(&wrapper, &script)?;
     node.spec_mut().exe = wrapper;
     node.restart().map(drop)
 }

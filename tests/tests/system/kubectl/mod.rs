@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use anyhow::ensure;
 use weft_testkit::TempDir;
-use weft_tests::{Result, binaries, stub_scripts};
+use weft_tests::{Result, binaries, executables};
 
 /// The mock `kubectl`. It serves `get` from files with rows in the plugin's output formats, and
 /// echoes other commands. If the script `agent` exists, it handles every `exec`.
@@ -56,7 +56,7 @@ struct MockCluster(TempDir);
 impl MockCluster {
     fn new() -> Result<Self> {
         let cluster = Self(TempDir::new());
-        stub_scripts::install(&cluster.0, "kubectl", KUBECTL)?;
+        executables::write(&cluster.0.join("kubectl"), KUBECTL)?;
         cluster.set("daemonsets", "net|weft|uid|\n")?;
         cluster.set("pods", PODS)?;
         cluster.set("api-resources", "nodes\n")?;

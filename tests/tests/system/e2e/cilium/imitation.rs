@@ -12,16 +12,15 @@
 //! Devices, routes and Service translation are in the kernel, so they outlive the agent until a reboot.
 //! A bridge and nftables rules stand in for the eBPF programs.
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value, json};
-use weft_tests::Result;
 use weft_tests::kubernetes::images::TOOLBOX;
 use weft_tests::kubernetes::kubectl::write_json;
 use weft_tests::kubernetes::weft::NAMESPACE;
 use weft_tests::kubernetes::{Family, KubeCluster, KubeNode, pods, reference};
+use weft_tests::{Result, executables};
 
 use crate::e2e::service_proxy::wait_for_rollout;
 use crate::e2e::{CLUSTER_TIMEOUT, custom_resources};
@@ -123,9 +122,7 @@ pub(super) fn network() -> Value {
 
 fn install_host_files(node: &KubeNode, index: usize) -> Result {
     reference::copy(node)?;
-    let plugin = node.file("opt/cni/bin/cilium-cni");
-    fs::write(&plugin, PLUGIN)?;
-    fs::set_permissions(&plugin, Permissions::from_mode(0o755))?;
+    executables::write(&node.file("opt/cni/bin/cilium-cni"), PLUGIN)?;
     fs::create_dir_all(node.file("etc/sysctl.d"))?;
     let sysctls = node.file("etc/sysctl.d/99-zzz-override_cilium.conf");
     fs::write(sysctls, "net.ipv4.conf.all.rp_filter = 0\n")?;
