@@ -291,13 +291,7 @@ impl Node {
 
     /// Returns the host-side veths that `ip link show` lists with the arguments `filter`.
     pub fn veths_matching(&self, filter: &[&str]) -> Result<Vec<String>> {
-        let links = self.exec(&[&["ip", "-o", "link", "show"][..], filter].concat())?;
-        Ok(links
-            .lines()
-            .filter_map(|line| line.split(": ").nth(1)?.split('@').next())
-            .filter(|name| is_host_ifname(name))
-            .map(str::to_owned)
-            .collect())
+        list_host_veths(&self.netns(), filter)
     }
 
     /// Waits until exactly `leases` leases and `veths` pod interfaces are left.
@@ -314,4 +308,15 @@ impl Node {
             },
         )
     }
+}
+
+/// Returns the host-side veths in `netns` that `ip link show` lists with the arguments `filter`.
+pub(crate) fn list_host_veths(netns: &Netns, filter: &[&str]) -> Result<Vec<String>> {
+    let links = netns.exec(&[&["ip", "-o", "link", "show"][..], filter].concat())?;
+    Ok(links
+        .lines()
+        .filter_map(|line| line.split(": ").nth(1)?.split('@').next())
+        .filter(|name| is_host_ifname(name))
+        .map(str::to_owned)
+        .collect())
 }

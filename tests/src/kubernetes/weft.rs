@@ -16,6 +16,7 @@ use super::family::{Family, join_families};
 use super::kubectl::{Kubectl, text};
 use super::node::KubeNode;
 use super::restriction;
+use crate::node::list_host_veths;
 
 /// Namespace that weft is installed in.
 pub const NAMESPACE: &str = "kube-system";
@@ -152,9 +153,13 @@ impl NodeAgent<'_> {
 
     /// Returns the number of host-side veths.
     pub fn veths(&self) -> Result<usize> {
-        let links = self.0.netns().exec(&["ip", "-o", "link", "show", "type", "veth"])?;
-        let names = links.lines().filter_map(|line| line.split(": ").nth(1)?.split('@').next());
-        Ok(names.filter(|name| names::is_host_ifname(name)).count())
+        Ok(list_host_veths(self.0.netns(), &["type", "veth"])?.len())
+    }
+
+    /// Returns the host-side veths that are up. The veth of an ADD that still waits for the agent
+    /// is down.
+    pub fn attached_veths(&self) -> Result<Vec<String>> {
+        list_host_veths(self.0.netns(), &["up", "type", "veth"])
     }
 
     /// Returns the number of sandboxes for which the runtime has created a network namespace.

@@ -32,7 +32,8 @@ fn spawn_add(shim: &Shim, pod: &PodPlan) -> Result<Child> {
 
 /// Kills an ADD that has created its veth pair and is waiting for the frozen agent.
 fn kill_pending_add(node: &Node, pod: &PodPlan) -> Result {
-    let veths_before = node.veths()?.len();
+    let list_attached = || node.veths_matching(&["up", "type", "veth"]);
+    let (veths_before, attached_before) = (node.veths()?.len(), list_attached()?);
     node.freeze()?;
     let mut plugin = spawn_add(&node.shim(), pod)?;
     let created = wait_until("a veth pair before the agent responds", WAIT_TIMEOUT, || {
@@ -41,7 +42,9 @@ fn kill_pending_add(node: &Node, pod: &PodPlan) -> Result {
     plugin.kill()?;
     plugin.wait()?;
     node.thaw()?;
-    created.map(drop)
+    created?;
+    ensure!(list_attached()? == attached_before, "the veth of the pending ADD is up");
+    Ok(())
 }
 
 #[test]

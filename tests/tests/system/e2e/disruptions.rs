@@ -170,9 +170,13 @@ pub(crate) fn reboot(cluster: &mut KubeCluster) -> Result<String> {
     // remain.
     let mut early = None;
     wait_until("the agent of n3", RECOVERY_TIMEOUT, || {
+        // List the veths first, because the agent can become ready between the two reads.
+        let attached = agent.attached_veths()?;
         let ready = agent.ready();
-        if ready.is_err() && agent.veths()? > 0 && agent.ready().is_err() {
-            early = Some("a pod was attached before the agent was ready");
+        if let Err(why) = &ready
+            && !attached.is_empty()
+        {
+            early = Some(format!("{attached:?} were attached before the agent was ready: {why:#}"));
         }
         ready
     })?;
